@@ -21,11 +21,11 @@ def digest(require, rules):
 @pytest.mark.parametrize(
     "rules", [{"prefer": [{"requirement": DEAR}]}, Options(prefer=(Preference(requirement=DEAR),))]
 )
-def test_an_object_is_hashed_as_the_text_that_it_had(rules):
+def test_requirement_object_is_hashed_as_release_0_15_printed_it(rules):
     assert digest(CHEAP, rules) == digest('price<=v0.5, kernel!="6.1"', {"prefer": [{"requirement": "price>=2"}]})
 
 
-def test_a_text_is_hashed_as_it_is():
+def test_requirement_string_is_hashed_unchanged():
     assert digest("price<2", None) == command_digest(parse_job_options(["serve"], require="price<2"), [])
 
 
@@ -35,12 +35,12 @@ def test_preferences_in_any_collection_are_hashed_as_a_list(collect):
     assert digest(None, {"prefer": collect(prefer)}) == digest(None, {"prefer": prefer})
 
 
-def test_a_text_stays_beside_an_object_that_prints_the_same():
+def test_requirement_string_is_hashed_unchanged_even_if_a_preference_object_prints_the_same():
     prefer = {"prefer": [{"requirement": parse_requirement("price<2")}]}
     assert digest("price<2", prefer) == digest("price<2", {"prefer": [{"requirement": "price<=1"}]})
 
 
-def test_a_preference_in_text_stays_beside_an_object_that_prints_the_same():
+def test_preference_string_is_hashed_unchanged_even_if_a_preference_object_prints_the_same():
     def prefer(first):
         return {"prefer": [{"requirement": first}, {"requirement": "price<2"}]}
 

@@ -153,12 +153,12 @@ def test_no_text_can_control_the_terminal_or_add_a_line(place, text, capsys):
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_json_gives_the_text_back(text, capsys):
+def test_hostile_text_round_trips_through_json_output(text, capsys):
     written = _shown(lambda: output.write_json({"name": text}), capsys)
     assert json.loads(written) == {"name": text}
 
 
-def test_words_fall_back_to_the_id(capsys):
+def test_shell_unsafe_node_name_is_printed_as_the_node_id(capsys):
     assert (
         _shown(lambda: output.write_shell_safe_names([_row("$(id)"), _row("n1"), {"name": "-o"}]), capsys)
         == f"{'5' * 32}\nn1\n"

@@ -46,7 +46,7 @@ def test_python_reads_a_slurm_script_and_a_tilde_as_the_command_line_does(tmp_pa
     assert b"SLURM_JOB_ID=" in batch.spec.variables[b"SHOAL_SLURM"]
 
 
-def test_a_supervisor_asks_for_what_an_engine_needs():
+def test_llama_server_command_yields_a_request_with_the_engine_task_and_a_long_ttl():
     options = parse_job_options(["llama-server", "-m", "qwen3-8b-q4_k_m.gguf"], publish="chat", require="x", avoid="b")
     request = WorkerCommand(Cluster(), options, [], print).request
     assert request["task"]["command"][0] == "llama-server"
@@ -64,7 +64,7 @@ def test_a_wrong_option_of_a_worker_is_refused_by_its_name(wrong):
         build_submission(Cluster(), parse_job_options(["true"], **wrong))
 
 
-def test_a_name_stays_a_name_and_an_id_an_id():
+def test_node_choice_requirement_matches_names_by_name_and_id_prefixes_by_id():
     assert (
         node_choice_requirement(Cluster(), ["a", "bbbb", "down"], [])
         == 'node.name="a" or node.id="bbbb02" or node.name="down"'
@@ -92,7 +92,7 @@ def test_rules_give_the_same_digest_on_the_command_line_and_in_python():
     assert command_digest(line, []) == command_digest(parse_job_options(["run"], options=rules), [])
 
 
-def test_each_part_of_a_line_changes_the_digest():
+def test_each_flag_and_argument_changes_the_command_digest():
     flags = ("--cpus 1", "--gpus 1", "--gpus 0", "--require r", "--avoid a", "--health /", "--port 1", "--model m")
     flags += ("--spread rack", "--spread zone", "--anti-affinity rack", "--prefer rack", "--prefer 2:rack")
     lines = ["a b", "'a b'", *(f"{each} a b" for each in flags)]
@@ -101,20 +101,20 @@ def test_each_part_of_a_line_changes_the_digest():
     assert len(set(digests)) == len(digests)
 
 
-def test_only_the_logs_in_a_home_move_to_another_one():
+def test_changing_the_home_directory_relocates_only_log_paths_inside_it():
     order = PrepareCopy(launch=CopyLaunch(directory=b"/home/ann"), log=b"/home/ann/l", error_log=b"/home/anna/e")
     moved = order.with_directory(b"/u/bob")
     assert (moved.launch.directory, moved.log, moved.error_log) == (b"/u/bob", b"/u/bob/l", b"/home/anna/e")
 
 
-def test_an_unknown_field_is_refused_in_code_but_not_from_another_release():
+def test_unknown_job_option_is_rejected_by_replace_but_ignored_by_from_map():
     with pytest.raises(TypeError, match="has no field 'time'"):
         JobTerms().replace(time=5)
     assert JobTerms.from_map({"time_s": 5, "later": 1}) == JobTerms(time_s=5)
 
 
 @pytest.mark.parametrize(("how", "insisted"), [({"force_first_login": True}, "ab"), ({}, "")])
-def test_only_a_typed_command_insists_on_a_login_and_only_once_for_each_node(monkeypatch, how, insisted):
+def test_force_first_login_bypasses_the_login_backoff_once_per_node(monkeypatch, how, insisted):
     agent, logins = Cluster(), []
     agent.socket_path = "s"
     monkeypatch.setattr(command, "QueueFinder", lambda _agent: SimpleNamespace(local_queue=None))

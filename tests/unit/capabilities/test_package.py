@@ -6,22 +6,22 @@ import shoal.capabilities
 from shoal.capabilities import survey
 
 
-def test_detect_is_there_when_it_is_named():
+def test_package_exposes_detect_and_detection_from_the_survey_module():
     assert shoal.capabilities.detect is survey.detect
     assert shoal.capabilities.Detection is survey.Detection
 
 
-def test_every_public_name_is_there():
+def test_every_name_in_dunder_all_is_importable():
     for name in shoal.capabilities.__all__:
         assert getattr(shoal.capabilities, name) is not None
 
 
-def test_other_names_are_not_there():
+def test_unknown_package_attribute_raises_attribute_error():
     with pytest.raises(AttributeError, match="no attribute 'detects'"):
         _ = shoal.capabilities.detects
 
 
-def test_importing_it_imports_no_probe_and_no_hardware_library():
+def test_importing_the_package_loads_no_probes_or_hardware_libraries():
     loaded = "import sys; from shoal.capabilities import NodeCapabilities, review; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, check=True)
     modules = done.stdout.split()

@@ -10,7 +10,7 @@ from shoal.capabilities.probes.software import label_files, tools
 from shoal.capabilities.survey import detect, sample_vitals
 
 
-def test_detect_basics():
+def test_detect_on_the_real_machine_reports_plausible_arch_os_cpu_and_memory():
     found = detect()
     assert isinstance(found.record.get("arch"), str)
     assert found.record.get("arch") not in ("", "unknown")
@@ -21,7 +21,7 @@ def test_detect_basics():
     assert found.record.get("ram_limit_mb") <= found.record.get("ram_mb")
 
 
-def test_arch_and_os_are_there_on_a_machine_that_tells_nothing(pretend):
+def test_arch_and_os_labels_are_set_even_if_uname_returns_empty_fields(pretend):
     machine = pretend({"call:os.uname": {"sysname": "", "machine": "", "nodename": "", "release": ""}})
     machine.given["call:platform.machine"] = ""
     labels = detect(machine.reader, machine.facades).record.labels
@@ -60,7 +60,7 @@ def test_a_probe_that_raises_is_a_warning(pretend, monkeypatch):
     assert any("bad day" in str(warning) for warning in found.warnings)
 
 
-def test_a_probe_that_hangs_is_left_behind_and_not_started_again(pretend, monkeypatch):
+def test_hanging_probe_times_out_with_a_warning_and_is_not_started_again(pretend, monkeypatch):
     release = threading.Event()
     started = []
 
@@ -82,7 +82,7 @@ def test_a_probe_that_hangs_is_left_behind_and_not_started_again(pretend, monkey
     assert len(started) == 1
 
 
-def test_nvml_that_hangs_says_so(pretend, monkeypatch):
+def test_hanging_nvml_sets_gpu_error_to_timeout(pretend, monkeypatch):
     release = threading.Event()
 
     class Hanging:
@@ -99,7 +99,7 @@ def test_nvml_that_hangs_says_so(pretend, monkeypatch):
     assert found.record.get("gpu_error") == "nvml:timeout"
 
 
-def test_sample_has_the_memory_and_load_of_now():
+def test_sample_vitals_reports_current_memory_load_and_battery():
     found = sample_vitals()
     assert found["ram_available_mb"] > 0
     assert found["load1_centi"] >= 0
@@ -152,7 +152,7 @@ def test_sample_reads_lists_once_and_slow_sensors_rarely(pretend):
     assert sampler.sample()["cpu_busy_permille"] == 500
 
 
-def test_what_many_probes_run_into_is_told_once(pretend):
+def test_read_error_hit_by_several_probes_gives_one_warning(pretend):
     machine = pretend({"/proc/self/cgroup": {"errno": "EACCES"}})
     sources = [warning.source for warning in detect(machine.reader, machine.facades).warnings]
     assert sources.count("/proc/self/cgroup") == 1

@@ -60,7 +60,7 @@ def holder(nursery):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_claims_of_all_kinds_share_calls_and_none_is_renewed_late(holder, autojump_clock, seed):
+async def test_claims_with_different_ttls_are_renewed_in_batches_and_on_time(holder, autojump_clock, seed):
     chance, expected = Random(seed), {}
     for number in range(150):
         await trio.sleep(chance.random() / 5)
@@ -75,7 +75,7 @@ async def test_claims_of_all_kinds_share_calls_and_none_is_renewed_late(holder, 
     assert sum(len(ids) for *_, ids in holder.calls) > 10 * len(holder.calls)
 
 
-async def test_a_node_that_answers_slowly_loses_no_short_lease_and_pauses_nothing(holder, autojump_clock):
+async def test_slow_node_causes_no_lost_leases_or_overload_pause_with_512_short_leases(holder, autojump_clock):
     holder.delay, owners = 0.4, holder.coordinator.owners
     for number in range(512):
         holder.keep(f"c{number}", 5)
@@ -85,7 +85,7 @@ async def test_a_node_that_answers_slowly_loses_no_short_lease_and_pauses_nothin
 
 
 @pytest.mark.parametrize("version", ["0.7.0", ""])
-async def test_an_older_node_gets_a_call_for_each_claim_and_pauses_only_its_own_requests(
+async def test_node_on_an_old_release_gets_unbatched_renewals_and_only_that_node_is_throttled(
     holder, autojump_clock, version
 ):
     holder.box.version, holder.delay, owners = version, 0.4, holder.coordinator.owners
@@ -99,7 +99,7 @@ async def test_an_older_node_gets_a_call_for_each_claim_and_pauses_only_its_own_
     assert [(call, len(ids)) for _, call, ids in holder.calls[40:]] == [("renew_many", 40)]
 
 
-async def test_a_signalled_renewal_goes_at_once_and_an_earlier_answer_does_not_undo_it(holder, autojump_clock):
+async def test_signal_triggers_an_immediate_renewal_that_an_older_response_cannot_overwrite(holder, autojump_clock):
     holder.delay = 2
     holder.keep("a")
     await trio.sleep(20.5)
@@ -111,7 +111,7 @@ async def test_a_signalled_renewal_goes_at_once_and_an_earlier_answer_does_not_u
     assert holder.told["a"] == {"renewed_s": 10, "limit_s": 10, "cancelled": True}
 
 
-async def test_a_burst_of_claims_that_are_taken_up_shares_calls(holder, autojump_clock):
+async def test_first_renewals_of_a_burst_of_adopted_claims_are_batched(holder, autojump_clock):
     holder.delay = 0.1
     for number in range(200):
         holder.keep(f"c{number}", is_granted=False)
@@ -122,7 +122,7 @@ async def test_a_burst_of_claims_that_are_taken_up_shares_calls(holder, autojump
     assert sum(len(ids) for *_, ids in holder.calls) == 200
 
 
-async def test_a_claim_that_may_have_been_passed_on_is_first_renewed_by_itself(holder, autojump_clock):
+async def test_first_renewal_of_a_possibly_forwarded_claim_is_not_batched(holder, autojump_clock):
     holder.box.gpu_owners = ("service",)
     for claim_id in "ab":
         holder.keep(claim_id, is_granted=False)
@@ -130,7 +130,7 @@ async def test_a_claim_that_may_have_been_passed_on_is_first_renewed_by_itself(h
     assert [call for _, call, _ in holder.calls] == ["renew", "renew", "renew_many"]
 
 
-async def test_a_refusal_or_another_fence_ends_only_its_own_claim(holder, autojump_clock):
+async def test_refusal_or_changed_fencing_token_in_a_batch_loses_only_the_affected_claim(holder, autojump_clock):
     for claim_id in "abc":
         holder.keep(claim_id)
     holder.rows["a"], holder.rows["b"]["fence"] = {"refused": "it has expired"}, 2
@@ -140,7 +140,7 @@ async def test_a_refusal_or_another_fence_ends_only_its_own_claim(holder, autoju
 
 
 @pytest.mark.parametrize("error", [TryAgain("no answer"), KeyError("a bug")], ids=repr)
-async def test_each_claim_outlasts_errors_for_as_long_as_its_own_lease(holder, autojump_clock, error):
+async def test_renewal_errors_lose_a_claim_only_after_its_lease_expires(holder, autojump_clock, error):
     holder.error = error
     holder.keep("short", 3)
     holder.keep("long", 9)

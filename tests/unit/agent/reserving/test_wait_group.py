@@ -50,13 +50,13 @@ def granted(group, now, free):
     return racks
 
 
-def test_a_rack_that_answers_a_moment_later_gets_its_copy():
+def test_group_is_spread_over_both_racks_when_the_second_rack_responds_slightly_later():
     group = queued()
     assert granted(group, 10.0, free="a") == ""
     assert granted(group, 10.1, free="ab") == "ab"
 
 
-def test_each_waiter_exceeds_the_skew_after_its_own_pause():
+def test_each_waiting_group_exceeds_max_skew_only_after_its_own_short_delay():
     group = queued()
     for now in (10.0, 20.0):
         assert granted(group, now, free="a") == granted(group, now + 0.1, free="a") == ""
@@ -64,7 +64,7 @@ def test_each_waiter_exceeds_the_skew_after_its_own_pause():
         assert granted(group, group.wake_at, free="a") == "aa"
 
 
-def test_a_layout_within_the_skew_starts_at_once():
+def test_group_is_granted_without_delay_when_its_layout_is_within_max_skew():
     assert granted(queued(max_skew=2), 10.0, free="a") == "aa"
 
 
@@ -104,7 +104,7 @@ ON_MANY_NODES = GroupShape(2, Strategy.SPREAD)
     ("shape", "preferred"),
     [(ON_MANY_NODES, ""), (GroupShape(2), "a"), (GroupShape(2, spread=Spread(label="rack", max_skew=2)), "")],
 )
-def test_a_free_node_is_not_passed_over_while_its_ticket_is_renewed(shape, preferred, room, layout):
+def test_group_waits_for_a_free_node_whose_queue_entry_is_being_renewed(shape, preferred, room, layout):
     racks = SlowRacks(shape, preferred)
     racks.step(10.0)  # both tickets are due
     racks.answer("b", 2, 10.0)
@@ -113,14 +113,14 @@ def test_a_free_node_is_not_passed_over_while_its_ticket_is_renewed(shape, prefe
     assert racks.claimed == layout
 
 
-def test_a_renewal_at_a_node_that_would_get_no_copy_delays_nothing():
+def test_group_does_not_wait_for_a_renewal_on_a_node_outside_its_layout():
     racks = SlowRacks(GroupShape(2))
     racks.step(10.0)
     racks.answer("b", 2, 10.0)
     assert racks.claimed == "bb"
 
 
-def test_a_silent_node_is_passed_over_soon_after_it_was_asked():
+def test_group_skips_a_node_that_does_not_respond_within_200_ms():
     racks = SlowRacks(ON_MANY_NODES)
     racks.step(10.0)
     racks.answer("b", 2, 10.1)
@@ -129,7 +129,7 @@ def test_a_silent_node_is_passed_over_soon_after_it_was_asked():
     assert racks.claimed == "bb"
 
 
-def test_renewals_that_overlap_do_not_prolong_the_pause():
+def test_overlapping_queue_entry_renewals_do_not_extend_the_wait_for_a_better_layout():
     racks = SlowRacks(ON_MANY_NODES)
     racks.step(10.0)
     racks.answer("b", 2, 10.0)
@@ -140,7 +140,7 @@ def test_renewals_that_overlap_do_not_prolong_the_pause():
     assert (racks.claimed, list(racks.renewals)) == ("bb", ["a"])
 
 
-def test_a_group_that_has_lost_its_room_pauses_again():
+def test_group_waits_for_a_better_layout_again_after_losing_its_free_capacity():
     racks = SlowRacks(ON_MANY_NODES)
     for now in (10.0, 20.0):
         racks.step(now)
@@ -152,7 +152,7 @@ def test_a_group_that_has_lost_its_room_pauses_again():
 
 
 @pytest.mark.parametrize("shape", [ON_MANY_NODES, GroupShape(2, spread=Spread(label="rack"))])
-def test_no_pause_lets_a_waiter_miss_its_deadline(shape):
+def test_group_does_not_wait_for_a_better_layout_when_a_deadline_is_near(shape):
     racks = SlowRacks(shape)
     racks.group.waiters.add(Waiter("impatient", 1.0, deadline=10.15))
     racks.step(10.0)
@@ -161,7 +161,7 @@ def test_no_pause_lets_a_waiter_miss_its_deadline(shape):
 
 
 @pytest.mark.parametrize(("room", "layout"), [(2, "aa"), (0, "bb")])
-def test_a_full_node_that_has_signalled_is_heard_first(room, layout):
+def test_group_waits_for_a_full_preferred_node_that_has_signalled_a_change(room, layout):
     racks = SlowRacks(GroupShape(2), preferred="a")
     racks.step(10.0)
     racks.signal("a", 10.0)

@@ -39,7 +39,7 @@ def below(root):
 
 
 @pytest.mark.parametrize("umask", [0, 0o077])
-def test_every_file_is_written_readable_for_all_and_a_second_time_changes_nothing(installer, tmp_path, lines, umask):
+def test_install_writes_world_readable_files_and_is_idempotent(installer, tmp_path, lines, umask):
     old = os.umask(umask)
     try:
         installer.install(files())
@@ -54,7 +54,7 @@ def test_every_file_is_written_readable_for_all_and_a_second_time_changes_nothin
     assert all(line.startswith("unchanged") for line in lines)
 
 
-def test_every_file_is_flushed_to_disk_in_full_before_it_gets_its_name(installer, tmp_path, monkeypatch):
+def test_install_syncs_each_file_to_disk_before_renaming_it_into_place(installer, tmp_path, monkeypatch):
     paths = [tmp_path / file.path for file in files()]
     flushed = []
 
@@ -68,7 +68,7 @@ def test_every_file_is_flushed_to_disk_in_full_before_it_gets_its_name(installer
     assert flushed == [(path.stat().st_ino, path.stat().st_size) for path in paths]
 
 
-def test_the_configuration_is_its_administrators_and_the_unit_is_ours(installer, tmp_path, lines):
+def test_reinstall_keeps_the_edited_config_but_replaces_the_unit_file(installer, tmp_path, lines):
     installer.install(files())
     (tmp_path / CONFIG).write_text("[node]\nname = 'mine'\n")
     (tmp_path / UNIT).write_text("of an older version")
@@ -79,7 +79,7 @@ def test_the_configuration_is_its_administrators_and_the_unit_is_ours(installer,
     assert [line.split()[0] for line in lines if line.split(" (")[0].endswith((CONFIG, UNIT))] == ["replaced", "kept"]
 
 
-def test_uninstall_takes_its_own_files_and_nothing_else(installer, tmp_path, lines):
+def test_uninstall_removes_installed_files_but_keeps_config_and_custom_drop_ins(installer, tmp_path, lines):
     installer.install(files())
     own = tmp_path / UNITS / "shoal.service.d/50-own.conf"
     own.parent.mkdir()
@@ -98,7 +98,7 @@ def test_uninstall_removes_a_drop_in_folder_only_if_it_is_empty(installer, tmp_p
     assert {path.name for path in (tmp_path / UNITS).rglob("*")} == {"user@.service.d", "own.conf"}
 
 
-def test_a_dry_run_tells_the_same_and_does_nothing(tmp_path, lines):
+def test_dry_run_prints_the_same_lines_as_install_but_writes_no_files(tmp_path, lines):
     dry, done = Installer(lines.append, tmp_path, dry_run=True), []
     dry.install(files())
     assert below(tmp_path) == set()
@@ -106,13 +106,13 @@ def test_a_dry_run_tells_the_same_and_does_nothing(tmp_path, lines):
     assert done == lines
 
 
-def test_the_units_start_the_program_that_was_named():
+def test_unit_files_use_the_given_program_path_in_execstart():
     paths = {file.path: file.content for file in files()}
     assert "\nExecStart=/srv/venv/bin/shoal run\n" in paths[UNIT]
     assert "\nExecStart=/srv/venv/bin/shoal wait --members ${MEMBERS}" in paths[f"{UNITS}/shoal-online.service"]
 
 
-def test_what_the_units_user_cannot_run_is_refused(tmp_path):
+def test_program_that_the_service_user_cannot_access_is_rejected(tmp_path):
     program = tmp_path / "private" / "shoal"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
@@ -138,7 +138,7 @@ def test_a_python_in_a_private_folder_is_refused():
         check_service_user_can_run(top / "shoal")
 
 
-def test_commands_of_systemd_are_run_on_this_machine_only(monkeypatch, tmp_path, lines):
+def test_systemd_commands_are_skipped_for_an_alternate_root_or_a_dry_run(monkeypatch, tmp_path, lines):
     ran = []
 
     def run(command, **_):
@@ -164,7 +164,7 @@ def test_the_user_joins_the_group_kvm_only_where_it_exists(monkeypatch, tmp_path
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="systemd is Linux")
-def test_the_command_installs_below_a_root_with_its_own_pages(tmp_path, capsys):
+def test_install_with_root_flag_writes_man_pages_and_shell_completions(tmp_path, capsys):
     assert entry.main(["system", "install", "--root", str(tmp_path), "--program", "/opt/shoal/bin/shoal"]) == 0
     assert "systemctl enable --now shoal" in capsys.readouterr().out
     assert (tmp_path / "usr/local/share/man/man1/shoal.1").read_text().startswith(".TH")
@@ -175,7 +175,7 @@ def test_the_command_installs_below_a_root_with_its_own_pages(tmp_path, capsys):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="systemd is Linux")
-def test_a_package_has_its_files_in_other_places_and_is_no_business_of_this_command(tmp_path, capsys):
+def test_package_layout_goes_under_usr_and_blocks_a_later_install_or_uninstall(tmp_path, capsys):
     command = ["system", "install", "--root", str(tmp_path), "--program", "/usr/bin/shoal"]
     assert entry.main([*command, "--package"]) == 0
     assert below(tmp_path) == {
@@ -216,7 +216,7 @@ def system(tmp_path):
     return system
 
 
-def test_agent_only_removes_the_files_for_jobs_until_with_jobs_brings_them_back(system, capsys):
+def test_agent_only_flag_omits_job_shutdown_units_until_with_jobs_is_passed(system, capsys):
     full = system("install")
     assert system("install", "--agent-only", "--dry-run") == full
     assert system("install", "--agent-only", "--with-jobs", code=2) == full
@@ -230,13 +230,13 @@ def test_agent_only_removes_the_files_for_jobs_until_with_jobs_brings_them_back(
     assert "agent only" not in capsys.readouterr().out
 
 
-def test_uninstall_forgets_agent_only(system):
+def test_install_after_uninstall_does_not_remember_the_agent_only_flag(system):
     system("install", "--agent-only")
     assert system("uninstall") == {}
     assert set(JOB_SHUTDOWN_FILES) < set(system("install"))
 
 
-def test_agent_only_masks_the_files_of_a_package_and_holds_after_a_change_to_pip(system, tmp_path):
+def test_agent_only_flag_masks_packaged_job_units_and_persists_after_switching_to_pip(system, tmp_path):
     system("install", "--package")
     packaged = below(tmp_path)
     assert system("install", "--agent-only", "--dry-run") == {}
@@ -258,13 +258,13 @@ def test_an_administrators_copy_of_a_packaged_unit_is_neither_masked_nor_removed
     assert system("install", "--with-jobs") == {"shoal-stay-up.target": "mine"}
 
 
-def test_with_jobs_is_refused_for_a_package_that_lacks_their_files(system, capsys):
+def test_with_jobs_flag_is_rejected_if_the_package_lacks_the_job_units(system, capsys):
     system("install", "--package", "--agent-only")
     system("install", "--with-jobs", code=5)
     assert "built without --agent-only" in capsys.readouterr().err
 
 
-def test_a_mask_that_is_not_permitted_is_named_in_the_error(tmp_path, monkeypatch):
+def test_permission_error_while_masking_a_unit_names_the_unit_file(tmp_path, monkeypatch):
     def refuse(link, target):
         raise PermissionError(errno.EACCES, "Permission denied", target, None, str(link))
 

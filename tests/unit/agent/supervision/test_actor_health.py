@@ -3,7 +3,7 @@
 from supervision_scene import NEW, Scene, new, worker
 
 
-def test_an_actor_with_its_own_health_time_is_replaced_only_when_it_is_overdue():
+def test_actor_with_its_own_health_timeout_is_stopped_only_after_that_timeout():
     scene = Scene(1, worker("a1", "starting", served=True, health="silent", patient=True), start_timeout_s=30)
     assert scene.run(100) == []
     assert "end a1" in scene.show(worker("a1", "starting", served=True, health="overdue", patient=True))
@@ -16,7 +16,7 @@ def test_the_predecessor_stays_until_the_first_check_of_the_new_actor_passes():
     assert (scene.show(old, new("b1"), seconds=3), scene.said("is healthy")) == (["end a1"], 1)
 
 
-def test_an_update_stops_a_silent_old_actor_before_an_old_one_that_serves():
+def test_update_stops_an_unresponsive_old_actor_before_a_healthy_old_actor():
     silent = worker("a1", "starting", started=1, revision=0, digest="old", served=True, health="silent", patient=True)
     serving = worker("b1", started=2, revision=0, digest="old")
     scene = Scene(2, silent, serving, revision=NEW, digest="new")

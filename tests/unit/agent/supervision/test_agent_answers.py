@@ -24,12 +24,12 @@ def view_of(found):
     return ServiceObserver(shoal, "w").read_view("ann", lambda workers: ())
 
 
-def test_only_the_own_users_workers_with_a_claim_count():
+def test_view_counts_only_the_current_users_workers_that_have_a_claim():
     view = view_of(Workers([ANNS, BOBS, ANNS._replace(claim_id=None)], supervisors=(BOBS,)))
     assert (view.workers, view.supervisors, view.other_users) == ([ANNS], [], ("bob",))
 
 
-def test_the_view_shows_isolation():
+def test_view_has_the_local_node_id_as_isolated_only_when_the_agent_is_isolated():
     assert view_of(Workers()).isolated_node_id is None
     assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_node_id == "a"
 
@@ -90,7 +90,7 @@ def test_a_free_node_is_found_behind_many_full_ones():
 
 
 @pytest.mark.parametrize("unlike", [{"weight": 50}, {"has_gpus": True}, {"tier": "stale"}])
-def test_without_gpus_the_fewest_workers_decide_among_equal_nodes(unlike):
+def test_equal_nodes_are_ranked_by_fewest_workers_only_for_requests_without_gpus(unlike):
     rows = node("a", 2), node("b", 1), node("c", 1), node("d", 0, **unlike)
     assert "".join(room_in(*rows, cpus=1).names_by_id) == "bcad"
     for request in ({"gpus": 0.5}, {"gpu_memory": "4GiB"}, {"task": {"model": "m"}}):
@@ -109,7 +109,7 @@ def test_without_gpus_the_fewest_workers_decide_among_equal_nodes(unlike):
         ({"workers": 1, "is_overloaded": True}, {"is_overloaded": True}, "other"),
     ],
 )
-def test_a_worker_goes_to_the_fewest_workers_for_each_cpu_and_last_to_a_busy_or_embedded_node(server, other, first):
+def test_nodes_are_ranked_by_workers_per_cpu_with_busy_or_embedded_nodes_last(server, other, first):
     rows = node("server", cpus=32, **server), node("other", **{"cpus": 32, **other})
     for order in (rows, rows[::-1]):
         assert next(iter(room_in(*order, cpus=1).names_by_id)) == first
@@ -129,11 +129,11 @@ def test_only_a_port_of_the_workers_own_node_is_dialled():
     ("handle", "port"),
     [("h:1", 1), ("h:65535", 65535), ("h:0", None), ("h:65536", None), ("h:x", None), ("g:1", None), (":1", None)],
 )
-def test_only_a_real_port_is_one_to_dial(handle, port):
+def test_worker_port_is_returned_only_for_a_valid_port_on_the_workers_node(handle, port):
     assert worker_port_on_node(ANNS._replace(handle=handle), "h:7931") == port
 
 
-def test_a_dial_that_times_out_says_so(monkeypatch):
+def test_worker_port_probe_reports_no_answer_on_a_connect_timeout(monkeypatch):
     monkeypatch.setattr(socket, "create_connection", dial := Mock(side_effect=TimeoutError))
     assert "at h:1 (no answer);" in probe_worker_port(ANNS._replace(handle="h:1"), "h:7931")
     dial.assert_called_once_with(("h", 1), 4)
@@ -166,7 +166,7 @@ OLD = excluded("old", "needs an upgrade", kind="agent_version")
         ("busy", [OLD], "busy (old: needs an upgrade)"),
     ],
 )
-def test_a_lack_of_capacity_names_the_nearest_node_that_was_asked_for(cluster, verdict, rows, why):
+def test_no_capacity_reason_names_the_closest_matching_node(cluster, verdict, rows, why):
     misses = [{"node_id": "near", "lasting": False}, *({"node_id": node, "lasting": True} for node in "ab")]
     answer = {"verdict": verdict, "eligible": [], "near_misses": misses}
     cluster._explain = lambda asked: {"explanation": answer | {"excluded": rows[: asked["limit"]]}}
@@ -178,7 +178,7 @@ def test_a_lack_of_capacity_names_the_nearest_node_that_was_asked_for(cluster, v
     ), free
 
 
-def test_a_service_whose_node_has_another_name_now_names_its_requirement(cluster):
+def test_no_capacity_reason_quotes_the_requirement_when_no_node_has_the_required_name(cluster):
     free = CapacityFinder(cluster, {"requirement": 'node.name="box"'}).find_free_nodes(CapacitySearch())
     assert free.no_capacity_reason == 'no available node fits (it requires node.name="box")'
 
@@ -193,7 +193,7 @@ def test_an_update_with_the_same_command_gets_a_warning_unless_the_count_changes
     assert bool(hints) is warns
 
 
-def test_a_search_asks_for_the_workers_amounts_on_the_nodes_that_are_left(cluster):
+def test_capacity_search_sends_the_workers_resources_and_the_excluded_nodes(cluster):
     task = {"model": "m", "workload_class": "web"}
     finder = CapacityFinder(cluster, {"gpus": 1, "cpus": 2, "ttl_s": 5, "task": task, "requirement": "x"})
     finder.learned_requirement = "ray"
@@ -213,7 +213,7 @@ def test_a_search_asks_for_the_workers_amounts_on_the_nodes_that_are_left(cluste
     )
 
 
-def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
+def test_node_qualifies_for_in_place_replacement_only_if_the_new_worker_would_fit(cluster):
     def explain(asked, explain=cluster._explain):
         if "id-b" in asked["task"]["requirement"]:
             raise BadRequirement("it contradicts itself")
@@ -228,7 +228,7 @@ def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
     assert not CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes
 
 
-def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock):
+def test_slow_unsuccessful_capacity_search_is_repeated_sooner_if_the_cluster_changed(cluster, clock):
     def explain(asked, explain=cluster._explain):
         clock.now += 0.125
         return explain(asked)
@@ -276,10 +276,10 @@ SERVER = node("server", is_overloaded=False, way="one_gpu", gpu="fast")
         ({"tier": "suspect"}, "program"),
     ],
 )
-def test_a_worker_leaves_a_transient_node_for_a_fuller_node_that_is_as_good(change, chosen):
+def test_placement_prefers_an_equally_good_permanent_node_to_a_transient_node(change, chosen):
     assert chosen_among(PROGRAM, SERVER | change, workers_on=["server"]) == chosen
 
 
-def test_a_worker_takes_a_transient_node_that_is_alone_or_that_its_spread_favours():
+def test_transient_node_is_chosen_when_it_is_the_only_node_or_improves_the_spread():
     assert chosen_among(PROGRAM) == "program"
     assert chosen_among(PROGRAM, SERVER, workers_on=["server"], racks={"server": "a", "program": "b"}) == "program"

@@ -49,7 +49,7 @@ def updating(mode, *old, free="ac"):
 
 @in_both_modes
 @pytest.mark.parametrize("views_before_result", [0, 1, 2])
-def test_the_old_worker_is_not_blamed_for_a_failed_update_on_its_node(mode, views_before_result):
+def test_failed_start_of_a_new_revision_does_not_count_against_the_old_worker_on_that_node(mode, views_before_result):
     scene = updating(mode, old := worker("a1"), free="a")
     scene.next_node()
     for workers in [(old, new("a2", "starting")), (old,)][:views_before_result]:
@@ -73,7 +73,7 @@ def test_an_update_is_not_done_merely_because_the_old_worker_has_exited(mode):
 
 @in_both_modes
 @pytest.mark.parametrize("labels", [{}, {"on_cpu": "offload"}])
-def test_an_update_that_loses_the_gpu_is_rolled_back(mode, labels):
+def test_update_that_fails_twice_on_the_gpu_is_rolled_back_without_cpu_fallback(mode, labels):
     scene = updating(mode, worker("a1", **labels))
     assert scene.fail_on_gpus() == "aa"
     assert scene.core.role.is_aborted
@@ -81,7 +81,7 @@ def test_an_update_that_loses_the_gpu_is_rolled_back(mode, labels):
 
 
 @in_both_modes
-def test_it_is_also_rolled_back_if_no_gpu_is_left_for_a_second_try(mode):
+def test_failed_update_is_rolled_back_if_no_gpu_is_left_for_a_retry(mode):
     scene = updating(mode, worker("a1"))
     scene.fail_on(scene.next_node())
     scene.free = "c"
@@ -90,12 +90,12 @@ def test_it_is_also_rolled_back_if_no_gpu_is_left_for_a_second_try(mode):
 
 @in_both_modes
 @pytest.mark.parametrize("old", [[], [worker("a1", on_cpu="cpu")], [worker("c1")]])
-def test_a_trial_that_replaces_no_worker_on_a_gpu_may_fall_back(mode, old):
+def test_new_revision_may_fall_back_to_cpu_if_no_old_worker_runs_on_a_gpu(mode, old):
     assert updating(mode, *old).fail_on_gpus() == "ac"
 
 
 @in_both_modes
-def test_an_update_that_fits_only_a_cpu_gets_its_second_try_there(mode):
+def test_update_that_fits_only_a_cpu_node_is_retried_on_that_node(mode):
     scene = updating(mode, worker("a1"), free="c")
     scene.fail_on(scene.next_node())
     assert scene.next_node() == "c"
@@ -103,7 +103,7 @@ def test_an_update_that_fits_only_a_cpu_gets_its_second_try_there(mode):
 
 @in_both_modes
 @pytest.mark.parametrize(("free", "third"), [("ab", "b"), ("a", "a")])
-def test_after_two_crashes_a_worker_prefers_an_idle_node_but_no_busy_one(mode, free, third):
+def test_after_two_crashes_a_worker_moves_to_another_node_only_if_that_node_is_free(mode, free, third):
     scene = ModelScene(1, free=free, is_busy=True, **mode)
     scene.demand = HELD
     for instance in ("a1", "a2"):
@@ -116,7 +116,7 @@ def test_after_two_crashes_a_worker_prefers_an_idle_node_but_no_busy_one(mode, f
 
 @in_both_modes
 @pytest.mark.parametrize(("seconds", "free"), [(1800, "a"), (0, "ad")])
-def test_a_drain_stops_no_writer_for_a_node_whose_latest_start_failed(mode, seconds, free):
+def test_stop_first_keeps_a_draining_worker_while_the_only_free_node_recently_failed(mode, seconds, free):
     scene = ModelScene(1, free="ab", stop_first=True, **mode)
     scene.demand = HELD
     scene.fail_on(scene.next_node())
@@ -141,12 +141,12 @@ def on_cpu(*uses, **more):
 
 
 @pytest.mark.parametrize(("uses", "node"), [([50], ""), ([2, 2], "a"), ([61], "a")])
-def test_an_on_demand_model_leaves_the_cpu_only_after_further_requests_and_never_with_stop_first(uses, node):
+def test_on_demand_model_moves_from_cpu_to_gpu_only_after_more_requests_and_without_stop_first(uses, node):
     assert on_cpu(*uses).next_node() == node
     assert on_cpu(*uses, stop_first=True).run(100) == []
 
 
-def test_failed_moves_leave_the_service_healthy_and_are_at_most_30_minutes_apart():
+def test_failed_moves_to_a_gpu_keep_the_service_healthy_and_are_retried_within_30_minutes():
     scene = on_cpu(2, 2)
     for _ in range(7):
         assert scene.next_node(1810) == "a"

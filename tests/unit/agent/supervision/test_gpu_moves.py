@@ -37,9 +37,7 @@ def moves(cluster):
     return [at for at, line in zip(cluster.times, cluster.lines, strict=True) if MOVE in line]
 
 
-def test_it_moves_once_a_gpu_has_been_free_for_30_s_and_the_old_worker_is_stopped_after_the_proof(
-    cluster, clock, on_cpu
-):
+def test_cpu_worker_is_replaced_by_a_gpu_worker_once_a_gpu_has_been_free_for_30_s(cluster, clock, on_cpu):
     with on_cpu():
         assert remark(cluster) == "no suitable GPU has enough free memory"
         cluster.add_node("b", way="one_gpu")
@@ -79,7 +77,7 @@ def test_workers_move_one_at_a_time_and_spread_over_the_gpus(cluster, clock, on_
         ({"way": "one_gpu", "waiters": 1}, "other requests are waiting for the nodes that have a free GPU"),
     ],
 )
-def test_it_moves_only_to_a_gpu_that_is_free_and_overtakes_no_waiter(cluster, clock, on_cpu, node, why):
+def test_model_stays_on_cpu_if_the_gpu_is_too_small_busy_or_has_waiting_requests(cluster, clock, on_cpu, node, why):
     with on_cpu():
         cluster.add_node("b", **node)
         clock.sleep(45)
@@ -87,7 +85,9 @@ def test_it_moves_only_to_a_gpu_that_is_free_and_overtakes_no_waiter(cluster, cl
 
 
 @pytest.mark.parametrize("interruption", ["waiter", "no agent"])
-def test_the_30_s_begin_anew_after_a_break(cluster, clock, on_cpu, interruption):
+def test_timer_for_a_move_to_a_gpu_restarts_after_a_waiting_request_or_agent_outage(
+    cluster, clock, on_cpu, interruption
+):
     with on_cpu():
         cluster.add_node("b", way="one_gpu")
         clock.sleep(10)
@@ -102,7 +102,7 @@ def test_the_30_s_begin_anew_after_a_break(cluster, clock, on_cpu, interruption)
 
 
 @pytest.mark.parametrize("how", ["fails", "is refused", "gets the CPU"])
-def test_a_gpu_on_which_it_fails_is_tried_ever_more_rarely(cluster, clock, on_cpu, how):
+def test_failed_moves_to_a_gpu_are_retried_with_exponential_backoff(cluster, clock, on_cpu, how):
     def on_the_cpu(job):
         cluster.nodes["b"].way = "cpu"
         cluster.serve(job)
@@ -128,7 +128,7 @@ def test_a_move_that_succeeds_clears_the_failures_of_its_node(cluster, clock, on
         assert remark(cluster) == "it moves to b when a GPU there has been free for 30s"
 
 
-def test_it_does_not_move_while_a_supervisor_of_an_earlier_release_has_the_name(cluster, clock, on_cpu):
+def test_model_is_not_moved_to_a_gpu_while_an_older_supervisor_runs_for_the_service(cluster, clock, on_cpu):
     with on_cpu():
         cluster.add_node("b", way="one_gpu")
         cluster.add_supervisor("z", {"count": 1, "shoal.revision": 0})
@@ -174,11 +174,11 @@ def of_this_release(*instances, **labels):
         ([slow("a1")], {"supervisors": of_this_release("me", revision=2, digest="later")}, []),
     ],
 )
-def test_only_the_active_supervisor_moves_only_its_own_command_and_only_when_all_is_calm(rows, how, orders):
+def test_move_to_a_gpu_starts_only_on_the_active_supervisor_of_a_settled_service(rows, how, orders):
     assert Scene(how.pop("count", 1), *rows, free="b", **how).run(60) == orders
 
 
-def test_a_standby_leaves_a_move_alone_and_finishes_it_when_it_takes_over():
+def test_standby_supervisor_finishes_a_move_to_a_gpu_only_after_taking_over():
     scene = Scene(1, slow("a1"), worker("b1", "starting", started=2), supervisors=of_this_release("z", "me"))
     assert scene.run(100) == []
     scene.supervisors = scene.supervisors[1:]
@@ -187,24 +187,24 @@ def test_a_standby_leaves_a_move_alone_and_finishes_it_when_it_takes_over():
     assert scene.until("end a1") == 12
 
 
-def test_beside_an_earlier_release_a_surplus_is_chosen_as_that_one_does():
+def test_newest_surplus_worker_is_stopped_instead_of_the_cpu_worker_if_an_older_supervisor_runs():
     supervisors = [*of_this_release("me"), supervisor("z", 5, 1)]
     assert Scene(1, slow("a1"), worker("b1", started=2), supervisors=supervisors).run(3) == ["end b1"]
 
 
-def test_an_update_keeps_its_order_whatever_runs_on_the_cpu():
+def test_update_replaces_the_newest_worker_first_even_if_an_older_worker_runs_on_cpu():
     scene = Scene(2, slow("a1"), worker("b1", started=2), free="", is_busy=True, revision=Revision(1, "new"))
     assert scene.run(5) == ["start None", "end b1"]
 
 
-def test_without_a_supervisor_the_remark_stays_and_tells_an_offload_apart():
+def test_status_without_a_supervisor_distinguishes_partial_offload_from_running_on_cpu():
     rows = [worker("a1", on_cpu="offload"), worker("b1", on_cpu="offload"), worker("c1")]
     (service,) = service_statuses(rows, [])
     assert service.notes == ["the model runs partly on the CPU of a, b: no GPU had room for it at its start"]
     assert service_statuses([*rows, slow("d1")], [])[0].on_cpu.startswith("the model runs on the CPU of a, b, d: ")
 
 
-def test_after_a_failure_the_remark_does_not_blame_full_gpus_alone():
+def test_cpu_fallback_status_mentions_gpu_failures_after_a_failed_start():
     (acting,) = of_this_release("me")
     assert service_statuses([slow("a1")], [acting])[0].on_cpu.endswith("at its start")
     acting.labels["shoal.failure"] = "job 1 on b: exit code 1"

@@ -13,7 +13,7 @@ def hand_over(cluster, claim_id, node, seconds):
     record_claims_for_supervisor([{"claim_id": claim_id, "node_id": f"id-{node}", "name": node}], is_handover=True)
 
 
-def test_a_start_has_failed_when_all_its_claims_have_ended_and_is_retried_with_backoff(cluster, clock):
+def test_start_is_retried_with_backoff_once_all_its_claims_have_ended(cluster, clock):
     def start(node, **_):
         times.append(clock.now)
         hand_over(cluster, "short", node, 1)
@@ -26,7 +26,7 @@ def test_a_start_has_failed_when_all_its_claims_have_ended_and_is_retried_with_b
     assert cluster.await_line(FAILED).startswith("warning: the start on a has failed: the claim on a")
 
 
-def test_an_unanswered_query_is_no_failure(cluster, clock):
+def test_unanswered_claims_query_does_not_mark_the_start_as_failed(cluster, clock):
     cluster.errors["call claims"] = TryAgain("a does not answer")
     with cluster.supervise(start=lambda node, **_: hand_over(cluster, "c", node, 1)):
         clock.sleep(60)
@@ -47,7 +47,7 @@ def test_a_failed_load_is_noticed_after_a_later_start_on_its_node_has_succeeded(
         assert len(supervisor.wait(30)) == 2
 
 
-def test_an_update_that_has_stopped_the_old_actor_outlasts_a_long_load(cluster):
+def test_stop_first_update_succeeds_when_the_new_actor_takes_two_minutes_to_load(cluster):
     def start(node, labels, **_):
         hand_over(cluster, "a2", node, math.inf)
         cluster.after(120, lambda: cluster.add_worker(node, labels=labels))
@@ -57,7 +57,7 @@ def test_an_update_that_has_stopped_the_old_actor_outlasts_a_long_load(cluster):
         assert [worker.instance for worker in supervisor.wait(150)] == ["a2"]
 
 
-def test_a_loading_actor_still_counts_after_another_worker_has_come_and_gone(cluster, clock):
+def test_loading_actor_is_not_started_twice_when_another_worker_appears_and_exits(cluster, clock):
     with cluster.supervise(start=lambda node, **_: hand_over(cluster, "a1", node, math.inf)):
         clock.sleep(5)
         other = cluster.add_worker("b")

@@ -72,7 +72,7 @@ async def until(library, holds):
 
 
 @in_both
-async def test_an_async_start_runs_in_the_hosts_loop_with_both_contexts_and_may_fail(library, played, block):
+async def test_async_start_function_runs_in_the_host_loop_with_host_and_thread_contextvars(library, played, block):
     async def succeeds():
         await library.sleep(0)
         return OF_HOST.get(), OF_THREAD.get()
@@ -89,7 +89,7 @@ async def test_an_async_start_runs_in_the_hosts_loop_with_both_contexts_and_may_
 
 
 @in_both
-async def test_the_end_of_the_block_ends_the_supervisor_and_then_its_starts_and_begins_no_more(library, played, block):
+async def test_leaving_the_block_stops_the_supervisor_before_cancelling_its_starts(library, played, block):
     async def serves():
         played.steps.append("serves")
         try:
@@ -110,7 +110,7 @@ async def test_the_end_of_the_block_ends_the_supervisor_and_then_its_starts_and_
 
 
 @in_both
-async def test_a_host_that_is_cancelled_while_the_supervisor_begins_still_ends_it(library, played, block):
+async def test_supervisor_is_stopped_when_the_host_task_is_cancelled_during_startup(library, played, block):
     played.may_begin.clear()
     threading.Timer(0.05, played.may_begin.set).start()
     with contextlib.suppress(TimeoutError), trio.move_on_after(0) if library is trio else contextlib.nullcontext():
@@ -120,7 +120,7 @@ async def test_a_host_that_is_cancelled_while_the_supervisor_begins_still_ends_i
 
 
 @in_both
-async def test_wait_blocks_no_task_and_only_a_timeout_ends_it(library, played, block):
+async def test_async_wait_polls_until_workers_are_ready_unless_given_a_timeout(library, played, block):
     played.wait.side_effect = [DeadlinePassed("no"), DeadlinePassed("no"), ("worker",)]
     async with block as supervisor:
         with pytest.raises(DeadlinePassed):
@@ -130,14 +130,14 @@ async def test_wait_blocks_no_task_and_only_a_timeout_ends_it(library, played, b
 
 
 @in_both
-async def test_a_refusal_reaches_the_host(library, played, block):
+async def test_supervisor_startup_error_is_raised_from_async_with(library, played, block):
     played.error = BadArgument("wrong", path="count")
     with pytest.raises(BadArgument):
         async with block:
             pass
 
 
-def test_a_plain_block_uses_the_embedded_agent_but_never_from_its_own_loop(played):
+def test_sync_with_block_uses_the_embedded_agent_but_raises_inside_its_event_loop(played):
     agent = Mock(is_in_loop=Mock(side_effect=[False, True]))
     with (block := hosted.SupervisorBlock(agent, "")) as supervisor:
         assert (supervisor, played.shoal, played.awaiting) == (played, agent, None)

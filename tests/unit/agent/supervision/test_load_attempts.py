@@ -56,36 +56,36 @@ class Lab(Scene):
         return f"{tried}!"
 
 
-def test_the_speeds_are_those_of_placement():
+def test_speed_enum_bounds_equal_the_cpu_and_gpu_speed_constants():
     assert (min(Speed), max(Speed)) == (CPU_SPEED, GPU_SPEED)
 
 
-def test_one_request_finds_the_node_with_the_file_and_the_next_goes_there_at_once():
+def test_model_is_tried_on_each_node_and_next_time_starts_on_the_node_that_worked():
     lab = Lab("abc")
     assert [lab.request("c"), lab.request("c")] == ["abc", "c"]
     assert lab.label("shoal.load_failed") is None
 
 
-def test_the_node_of_the_last_load_is_the_first_other_one():
+def test_failed_load_is_retried_first_on_the_node_of_the_last_successful_load():
     lab = Lab("c")
     lab.request("c")
     lab.nodes = "abc"
     assert lab.request("c") == "ac"
 
 
-def test_two_tries_evict_and_later_rounds_make_one_try_on_untried_nodes_first():
+def test_only_two_load_attempts_may_evict_and_later_requests_try_untried_nodes_first():
     lab = Lab("abcde", full="abcd")
     assert [lab.request() for _ in range(5)] == ["abe!", "c!", "d!", "a!", "b!"]
 
 
-def test_a_gpu_of_its_own_comes_before_the_cpu_and_is_remembered_if_it_helped_twice():
+def test_failed_load_is_retried_on_an_exclusive_gpu_before_falling_back_to_cpu():
     lab = Lab("cab", shared="a", cpus="c")
     assert [lab.request("Ac") for _ in range(3)] == ["abA", "abA", "A"]
     lab = Lab("cab", shared="a", cpus="c")
     assert [lab.request("c"), lab.request("ac")] == ["abAc", "a"]
 
 
-def test_one_chance_failure_does_not_part_a_model_from_its_neighbour():
+def test_single_failed_load_on_a_shared_gpu_does_not_make_later_loads_exclusive():
     lab = Lab("a", shared="a")
     assert [lab.request(loads_on) for loads_on in ("A", "aA", "A", "aA")] == ["aA", "a", "aA", "a"]
 
@@ -96,7 +96,7 @@ def failed_twice_on_the_gpu():
     return lab
 
 
-def test_a_model_that_loads_elsewhere_evicts_nothing_for_30_minutes_where_it_has_failed_twice():
+def test_model_evicts_nothing_for_30_minutes_on_a_node_where_its_load_failed_twice():
     lab = failed_twice_on_the_gpu()
     lab.now += 29 * 60
     assert lab.request("ac") == "c"
@@ -105,31 +105,31 @@ def test_a_model_that_loads_elsewhere_evicts_nothing_for_30_minutes_where_it_has
 
 
 @pytest.mark.parametrize("shared", ["", "a"])
-def test_it_still_tries_free_capacity_there(shared):
+def test_model_still_uses_free_capacity_on_a_node_where_its_load_failed_twice(shared):
     lab = failed_twice_on_the_gpu()
     lab.full, lab.shared = "", shared
     assert [lab.request("Ac"), lab.request("ac")] == ["ac", "a"]
 
 
 @pytest.mark.parametrize(("nodes", "tried"), [("a", "a"), ("ac", "ca")])
-def test_it_evicts_there_again_if_the_other_node_is_gone_or_fails(nodes, tried):
+def test_model_evicts_again_on_a_twice_failed_node_if_the_fallback_node_is_gone_or_fails(nodes, tried):
     lab = failed_twice_on_the_gpu()
     lab.nodes = nodes
     assert lab.request("a") == tried
 
 
-def test_a_round_has_one_try_alone_and_none_for_stated_amounts():
+def test_exclusive_gpu_is_tried_once_per_request_and_never_with_explicit_resources():
     lab = Lab("ab", shared="ab")
     assert [lab.request("B"), lab.request("B")] == ["abA!", "B"]
     assert Lab("ab", shared="ab", is_estimated=False).request() == "ab!"
 
 
-def test_a_job_on_an_untried_node_does_not_hide_the_failure_or_block_a_repaired_node():
+def test_load_failure_is_reported_without_waiting_for_an_untried_node_occupied_by_a_job():
     lab = Lab("ab", jobs="b")
     assert [lab.request(), lab.request("a")] == ["a!", "a"]
 
 
-def test_it_waits_behind_a_job_where_it_is_known_to_load():
+def test_model_waits_behind_a_job_on_the_node_where_it_loaded_before():
     lab = Lab("ab")
     lab.request("b")
     lab.jobs = "b"
@@ -144,14 +144,14 @@ def loading(**labels):
     return scene
 
 
-def test_a_round_whose_client_has_left_ends_as_failed():
+def test_failed_load_is_reported_and_not_retried_after_the_client_has_left():
     scene = loading()
     scene.demand = {}
     scene.fail(1)
     assert (scene.show(seconds=60), scene.label("shoal.load_failed")) == ([], True)
 
 
-def test_a_late_result_is_not_blamed_on_the_next_worker():
+def test_late_failure_of_an_earlier_start_does_not_affect_the_next_worker():
     scene = loading()
     scene.show()
     scene.until("start None")
@@ -172,7 +172,7 @@ def test_a_mistake_in_the_command_is_one_failure_and_is_tried_nowhere_else(is_re
 
 
 @pytest.mark.parametrize(("stop", "is_failure"), [("was evicted for chat of ann", True), ("was cancelled", False)])
-def test_an_eviction_that_overtakes_the_label_of_a_mistake_is_still_a_failure(stop, is_failure):
+def test_misconfigured_worker_counts_as_failed_when_evicted_but_not_when_cancelled(stop, is_failure):
     scene = loading(advice="listens only on loopback")
     scene.demand["stop_reasons"] = {"a1": stop}
     scene.show()

@@ -25,7 +25,7 @@ def graphics_only(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize(("how", "instances"), [({"command": ["serve"]}, ["b1"]), ({}, ["a1"])], ids=["job", "actor"])
-def test_a_command_leaves_a_small_gpu_for_a_free_card_but_an_actor_stays(graphics_only, clock, how, instances):
+def test_job_worker_moves_from_a_small_gpu_to_a_free_fast_gpu_but_an_actor_stays(graphics_only, clock, how, instances):
     with graphics_only.supervise(gpus=1, **how) as supervisor:
         assert [worker.instance for worker in supervisor.wait(5)] == ["a1"]
         graphics_only.nodes["b"].slots = 1
@@ -34,13 +34,13 @@ def test_a_command_leaves_a_small_gpu_for_a_free_card_but_an_actor_stays(graphic
     assert graphics_only.instances() == instances
 
 
-def test_a_command_without_gpus_does_not_promise_to_leave_small_ones(cluster):
+def test_command_without_gpus_does_not_publish_the_leaves_small_gpus_label(cluster):
     with cluster.supervise(command=["serve"]) as supervisor:
         supervisor.wait(5)
         assert "shoal.leaves_small_gpus" not in cluster.supervisors[-1].labels
 
 
-def test_a_new_supervisor_listens_before_it_starts_a_worker_and_then_sleeps(cluster, clock):
+def test_new_supervisor_waits_briefly_before_its_first_start_and_does_not_poll_when_idle(cluster, clock):
     with cluster.supervise() as supervisor:
         supervisor.wait()
         assert (cluster.times[cluster.lines.index("starts a worker on a (0 of 1 running)")], clock.now) == (0.5, 1.5)
@@ -81,7 +81,7 @@ def test_a_stopped_worker_holds_its_capacity_until_its_claim_ends(cluster, clock
     assert by_second == {0: [{"id-a"}, in_grace], 17: [set(), 0]}
 
 
-def test_an_actor_that_a_user_has_cancelled_is_only_in_its_grace_period(cluster, clock, stops):
+def test_actor_cancelled_by_a_user_counts_as_stopping_until_its_grace_period_ends(cluster, clock, stops):
     cluster.drain_seconds, cluster.stop_reason = 17, "was cancelled"
     cluster.add_worker("a")
     with cluster.supervise():
@@ -102,7 +102,7 @@ def test_a_worker_whose_node_is_dead_is_not_awaited(cluster, clock, stops):
 
 
 @pytest.mark.parametrize("call", ["call cancel", "call claims"])
-def test_a_node_that_does_not_answer_holds_no_capacity(cluster, clock, stops, call):
+def test_stopped_worker_on_an_unreachable_node_is_not_counted_as_holding_capacity(cluster, clock, stops, call):
     cluster.drain_seconds, cluster.errors[call] = 100, Unreachable("away")
     for _ in range(2):
         cluster.add_worker("a")
@@ -137,7 +137,7 @@ def test_the_warnings_of_an_on_demand_service_are_logged_once(cluster, clock, on
     assert sum("add --health PATH" in line for line in cluster.lines) == 1
 
 
-def test_a_sleeping_service_searches_only_until_a_node_suits(cluster, clock, on_demand):
+def test_service_scaled_to_zero_stops_searching_once_a_suitable_node_is_found(cluster, clock, on_demand):
     with on_demand():
         clock.sleep(1)
         cluster.asked.clear()
@@ -155,7 +155,7 @@ def test_a_search_that_finds_no_suitable_node_marks_the_service_as_failing(clust
         assert clock.wait(lambda: "shoal.load_failed" in cluster.supervisors[-1].labels, 1)
 
 
-def test_a_load_that_fails_beside_a_neighbour_is_repeated_alone(cluster, clock, on_demand, monkeypatch):
+def test_failed_load_on_a_node_shared_with_another_model_is_retried_exclusively(cluster, clock, on_demand, monkeypatch):
     def fail_on_a(job):
         job.task |= {"attempt": 1, "node": "a", "logs": [{"node_id": "id-a"}]}
         job.end("exit code 3")

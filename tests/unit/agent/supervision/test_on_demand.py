@@ -24,7 +24,7 @@ def wake(scene, instance="a1"):
     scene.show(worker(instance, "starting"))
 
 
-def test_only_a_held_request_starts_a_worker_and_always_through_the_wait_queue():
+def test_on_demand_worker_is_started_only_for_a_waiting_request_and_via_the_wait_queue():
     scene = on_demand()
     scene.demand = RUNNING
     assert scene.run(60) == []
@@ -40,7 +40,7 @@ def test_only_a_held_request_starts_a_worker_and_always_through_the_wait_queue()
     assert state(scene).phase is Phase.AWAKE
 
 
-def test_a_start_behind_a_job_is_blocked_and_ends_with_its_request():
+def test_start_queued_behind_a_job_is_shown_as_blocked_and_cancelled_with_its_request():
     scene = on_demand(free="", is_busy=True)
     scene.demand = HELD
     assert scene.run(11) == ["start None"]
@@ -62,7 +62,7 @@ def test_an_eviction_soon_after_the_load_is_no_failure():
 
 
 @pytest.mark.parametrize("last_state", ["starting", "ready"])
-def test_failed_loads_back_off_from_10_seconds_to_10_minutes_until_a_worker_proves_itself(last_state):
+def test_failed_loads_back_off_from_10_seconds_to_10_minutes_until_a_worker_is_stable(last_state):
     scene, pauses = on_demand(free="a"), []
     wake(scene)
     for _ in range(8):
@@ -76,7 +76,7 @@ def test_failed_loads_back_off_from_10_seconds_to_10_minutes_until_a_worker_prov
     assert scene.show() == ["start None"]
 
 
-def test_a_failed_load_is_published_beyond_its_backoff_until_a_load_succeeds():
+def test_load_failed_label_stays_after_the_backoff_until_a_load_succeeds():
     scene = on_demand()
     wake(scene)
     scene.show()
@@ -89,7 +89,7 @@ def test_a_failed_load_is_published_beyond_its_backoff_until_a_load_succeeds():
     assert scene.label("shoal.load_failed") is None
 
 
-def test_the_first_round_tries_each_node_and_later_rounds_try_one():
+def test_failed_load_is_retried_on_every_node_at_first_and_later_once_per_backoff():
     def after(seconds):
         scene.run(seconds)
         return state(scene).phase, scene.starts[-1].number, scene.starts[-1].search.excluded_nodes
@@ -111,7 +111,7 @@ def test_the_first_round_tries_each_node_and_later_rounds_try_one():
     assert scene.label("shoal.load_failed") is None
 
 
-def test_requests_are_failed_only_when_the_cause_is_known():
+def test_service_enters_the_failed_phase_only_after_the_start_failure_is_reported():
     scene = on_demand(free="a")
     wake(scene)
     scene.show()
@@ -140,7 +140,7 @@ def test_a_cancel_soon_after_the_load_is_no_failure():
 
 
 @pytest.mark.parametrize(("demand", "order"), [({}, "end a1"), (RUNNING, "start None")])
-def test_a_drain_stops_an_unused_worker_and_moves_one_in_use(demand, order):
+def test_node_drain_stops_an_idle_worker_but_replaces_a_worker_with_requests(demand, order):
     scene = on_demand(worker("a1"))
     scene.demand = demand
     assert scene.show(worker("a1", "draining"), seconds=5) == [order]
@@ -167,13 +167,13 @@ def test_a_new_command_that_fails_two_rounds_is_given_up():
     assert scene.core.role.is_aborted
 
 
-def test_an_update_without_capacity_stops_its_own_worker_and_evicts_no_other():
+def test_update_without_capacity_stops_the_old_worker_before_queueing_the_new_start():
     scene = on_demand(worker("a1", digest="old"), revision=Revision(1, "new"), digest="new", free="", is_busy=True)
     assert scene.run(5)[:2] == ["end a1", "start None"]
 
 
 @pytest.mark.parametrize("idle_seconds", [0, 600])
-def test_a_standby_lets_the_service_sleep_and_steps_in_only_if_the_active_one_ignores_a_request(idle_seconds):
+def test_standby_starts_a_worker_only_if_the_active_supervisor_ignores_a_request_for_30_s(idle_seconds):
     def active(phase):
         return [supervisor("b0", 0, count=0, idle=600, phase=phase)]
 
@@ -185,7 +185,7 @@ def test_a_standby_lets_the_service_sleep_and_steps_in_only_if_the_active_one_ig
     assert scene.until("start None") == 30
 
 
-def test_the_job_has_the_idle_time_and_an_hour_to_drain(cluster):
+def test_on_demand_job_gets_the_idle_limit_and_a_one_hour_drain_time(cluster):
     cluster.version = "0.8.0"
     cluster.errors["call claims"] = TryAgain("the agent is busy")
     with cluster.supervise(None, command=["serve"], idle="90s", restart=True):

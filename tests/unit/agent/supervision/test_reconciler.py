@@ -16,13 +16,13 @@ from shoal.agent.supervision.core.values import (
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 
-def test_it_starts_what_is_missing_once_and_on_the_nodes_with_fewest():
+def test_missing_workers_are_started_once_on_the_nodes_with_fewest_workers():
     scene = Scene(3, worker("a1"))
     assert scene.run(60) == ["start b", "start c"]
     assert scene.said("starts a worker on b (1 of 3 running)")
 
 
-def test_a_node_gets_its_second_start_when_the_first_has_shown_its_worker():
+def test_node_gets_a_second_start_only_after_its_first_worker_appears():
     scene = Scene(4, free="ab")
     assert scene.run() == ["start a", "start b"]
     scene.workers = [worker("b1", "starting")]
@@ -31,7 +31,7 @@ def test_a_node_gets_its_second_start_when_the_first_has_shown_its_worker():
     assert scene.run() == ["withdraw 3"], "b has room, but it is the turn of a"
 
 
-def test_it_never_moves_a_healthy_worker():
+def test_healthy_workers_on_the_same_node_are_not_rebalanced():
     assert Scene(2, worker("a1"), worker("a2")).run(100) == []
 
 
@@ -43,7 +43,7 @@ def test_a_worker_that_exits_is_replaced_at_once_also_on_its_node(lived):
     assert scene.run() == ["start a"]
 
 
-def test_a_suspect_worker_starts_nothing_and_is_replaced_when_it_is_hidden():
+def test_suspect_worker_is_replaced_only_after_its_node_is_declared_dead():
     scene = Scene(2, worker("a1"), worker("b1"), free="bc")
     scene.run()
     scene.workers[0] = worker("a1", "suspect")
@@ -69,7 +69,7 @@ def test_without_capacity_a_draining_worker_runs_on_and_that_is_logged_once():
     assert scene.said("has room for only 0 of 1 worker: no GPU is free; so a1 on a must run on") == 1
 
 
-def test_a_failed_start_tries_another_node_at_once():
+def test_failed_start_is_retried_on_another_node_at_once():
     scene = Scene(1, free="ab")
     assert scene.run() == ["start a"]
     scene.told(scene.core.handle_start_failure(1, StartFailure("no such file"), scene.now))
@@ -77,7 +77,7 @@ def test_a_failed_start_tries_another_node_at_once():
     assert scene.said("the start on a has failed: no such file")
 
 
-def test_the_pause_of_a_failing_node_doubles_up_to_a_minute():
+def test_backoff_of_a_failing_node_doubles_up_to_a_minute():
     scene, times = Scene(1, free="a"), []
     while len(times) < 10:
         if scene.run():
@@ -103,12 +103,12 @@ def test_a_worker_that_is_not_ready_in_time_is_stopped_and_another_node_is_tried
     assert scene.run(0.5) == ["end a1", "start b"]
 
 
-def test_a_start_without_a_worker_is_given_up_after_the_start_time():
+def test_start_that_yields_no_worker_within_the_timeout_is_retried_on_another_node():
     scene = Scene(1, start_timeout_s=20)
     assert scene.run(30) == ["start a", "withdraw 1", "start b"]
 
 
-def test_a_start_on_a_node_that_dies_is_made_again_at_once():
+def test_start_on_a_node_that_dies_is_retried_elsewhere_at_once():
     scene = Scene(1)
     scene.run()
     assert scene.core.nodes_with_launching_or_lost_worker([]) == {"a"}
@@ -116,7 +116,7 @@ def test_a_start_on_a_node_that_dies_is_made_again_at_once():
     assert scene.run() == ["withdraw 1", "start b"]
 
 
-def test_in_a_busy_cluster_one_start_is_queued_until_it_is_needed_no_more():
+def test_full_cluster_gets_one_queued_start_at_a_time_until_the_count_is_reached():
     scene = Scene(2, free="", is_busy=True)
     assert scene.run(1000) == ["start None"]
     assert scene.said("has room for only 0 of 2") == 1
@@ -143,7 +143,7 @@ def test_a_standby_takes_over_when_the_active_supervisor_is_gone():
     assert scene.said("stands by: the supervisor on z is active") == scene.said("the active supervisor is gone") == 1
 
 
-def test_a_standby_acts_after_a_shortfall_of_30_s_with_nothing_starting():
+def test_standby_starts_a_worker_after_30_s_of_too_few_workers_with_none_starting():
     scene = Scene(3, worker("a1"), worker("b1", "starting"), supervisors=[supervisor("me", 2), supervisor("z", 1)])
     assert scene.run(100) == []
     scene.workers[1] = worker("b1")
@@ -156,14 +156,14 @@ def test_a_standby_acts_after_a_shortfall_of_30_s_with_nothing_starting():
 
 
 @pytest.mark.parametrize("count", [1, 5])
-def test_a_standby_with_another_count_says_so_and_does_not_fight(count):
+def test_standby_with_a_different_count_only_logs_that_the_active_count_applies(count):
     supervisors = [supervisor("me", 2, count), supervisor("z", 1, 2)]
     scene = Scene(count, worker("a1"), worker("b1"), supervisors=supervisors)
     assert scene.run(200) == []
     assert scene.said(f"its count of 2 applies instead of {count}") == 1
 
 
-def test_a_surplus_is_chosen_by_one_rule_in_any_order():
+def test_choice_of_surplus_workers_to_stop_does_not_depend_on_list_order():
     workers = [
         worker("d1", "starting", started=0),
         worker("a2", started=2),
@@ -178,20 +178,20 @@ def test_a_surplus_is_chosen_by_one_rule_in_any_order():
     assert Scene(1, worker("a2"), worker("a1")).run(3) == ["end a2"]
 
 
-def test_a_replaced_actor_is_stopped_before_its_successor_and_before_the_actors_of_other_nodes():
+def test_replaced_actor_that_returns_is_the_first_surplus_worker_stopped():
     others = worker("a1", started=1), worker("a2", started=2), worker("c2", started=8)
     returned, successor = worker("c1", started=3), worker("b1", started=9, follows="d:7 c:3")
     for shuffled in permutations([*others, returned, successor]):
         assert Scene(4, *shuffled).run(3) == ["end c1"]
 
 
-def test_a_successor_that_does_not_serve_yet_or_a_malformed_stamp_replaces_nobody():
+def test_unready_successor_or_malformed_follows_label_does_not_displace_the_old_actor():
     assert Scene(1, worker("c1"), worker("b1", "starting", started=9, follows="c:1")).run(3) == ["end b1"]
     for stamp in ("c", "c:", "c:x", 7, True):
         assert Scene(1, worker("c1"), worker("b1", started=9, follows=stamp)).run(3) == ["end b1"]
 
 
-def test_an_actor_of_the_smaller_side_gives_way_after_the_replaced_ones_and_the_youngest_first():
+def test_surplus_is_stopped_in_order_of_replaced_actors_then_newest_minority_partition_actors():
     assert Scene(1, worker("c1", follows="minority"), worker("b1", started=9)).run(3) == ["end c1"]
     old, successor = worker("a1", started=2, follows="minority"), worker("a2", started=9, follows="c:1")
     assert Scene(2, old, successor, worker("c1")).run(3) == ["end c1"]
@@ -199,7 +199,7 @@ def test_an_actor_of_the_smaller_side_gives_way_after_the_replaced_ones_and_the_
 
 
 @pytest.mark.parametrize(("labels", "ended"), [({"version": "0.8.0"}, "c1"), ({"version": "0.7.0"}, "b1"), ({}, "b1")])
-def test_beside_an_older_supervisor_the_youngest_is_stopped_as_that_one_would_do(labels, ended):
+def test_newest_surplus_worker_is_stopped_if_a_supervisor_older_than_0_8_runs(labels, ended):
     both = [supervisor("me", 1, 1, version="0.8.0"), supervisor("other", 2, 1, **labels)]
     scene = Scene(1, worker("c1"), worker("b1", started=9, follows="c:1"), supervisors=both)
     assert scene.run(3) == [f"end {ended}"]
@@ -212,12 +212,12 @@ def test_nothing_is_stopped_while_a_worker_is_suspect():
     assert sorted(scene.run(3)) == ["end b1", "end c1", "end d1"]
 
 
-def test_a_worker_that_does_not_stop_counts_no_more_and_is_stopped_again():
+def test_stop_request_is_repeated_for_a_worker_that_keeps_running():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert scene.run(15) == ["end b1", "end b1"]
 
 
-def test_a_surplus_that_was_out_of_reach_stays_if_it_is_needed_by_now():
+def test_surplus_worker_that_missed_its_stop_request_is_kept_once_it_is_needed():
     scene = Scene(1, worker("a1"), worker("b1"), free="")
     assert scene.run(3) == ["end b1"]
     del scene.workers[0]
@@ -225,13 +225,13 @@ def test_a_surplus_that_was_out_of_reach_stays_if_it_is_needed_by_now():
     assert scene.core.ready_workers(scene.now) == (worker("b1"),)
 
 
-def test_a_supervisor_without_its_agent_keeps_its_starts():
+def test_pending_starts_are_not_cancelled_while_the_agent_is_unreachable():
     scene = Scene(1)
     scene.run()
     assert scene.told(scene.core.handle_view_unavailable("no agent")) == scene.run(5) == []
 
 
-def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_stops_the_surplus():
+def test_isolated_standby_starts_local_workers_and_stops_the_surplus_after_the_partition_heals():
     scene = Scene(1, worker("b1", "suspect"), free="ca", supervisors=[supervisor("a", 2, 1), supervisor("b", 1, 1)])
     scene.supervisors[0] = scene.supervisors[0]._replace(instance="me")
     scene.isolated_on = "a"
@@ -243,7 +243,7 @@ def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_stops_the_sur
     assert scene.run(3) == ["end a1", "end a2"]
 
 
-def test_a_silent_worker_gets_a_replacement_only_in_free_capacity_and_is_stopped_when_that_serves():
+def test_unresponsive_worker_is_stopped_only_after_a_replacement_on_free_capacity_is_ready():
     assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_timeout_s=30).run(100) == []
     scene = Scene(1, sick("a1", "silent"))
     assert scene.run(20) == []
@@ -254,7 +254,7 @@ def test_a_silent_worker_gets_a_replacement_only_in_free_capacity_and_is_stopped
     assert scene.run(3) == ["end a1"]
 
 
-def test_when_no_worker_is_ready_the_overdue_are_stopped_one_at_a_time():
+def test_overdue_unhealthy_workers_are_stopped_one_at_a_time_when_no_worker_is_ready():
     scene = Scene(3, *(sick(each, "overdue") for each in ("a1", "b1", "c1")), free="", start_timeout_s=100)
     assert scene.run(5) == ["end c1"]
     del scene.workers[2]
@@ -263,7 +263,7 @@ def test_when_no_worker_is_ready_the_overdue_are_stopped_one_at_a_time():
 
 
 @pytest.mark.parametrize("trouble", ["gpu", "time"])
-def test_a_worker_in_trouble_serves_until_its_own_replacement_does(trouble):
+def test_worker_with_a_gpu_fault_or_near_its_time_limit_runs_until_its_replacement_is_ready(trouble):
     scene = Scene(2, worker("a1", trouble=trouble), worker("b1", trouble=trouble), free="c")
     assert scene.run() == ["start c"]
     scene.workers, scene.free = [*scene.workers, worker("c1", "starting")], ""
@@ -272,7 +272,7 @@ def test_a_worker_in_trouble_serves_until_its_own_replacement_does(trouble):
     assert scene.run(5) == ["end b1"]
 
 
-def test_a_node_whose_workers_die_young_comes_last_in_spite_of_the_spread():
+def test_node_whose_workers_repeatedly_exit_early_is_deprioritized_despite_spread():
     scene, starts = Scene(2, free="ab"), []
     for number in range(2):
         scene.workers = [worker(f"a{number}"), worker("b1")]
@@ -282,7 +282,7 @@ def test_a_node_whose_workers_die_young_comes_last_in_spite_of_the_spread():
     assert starts == ["start a", "start b"]
 
 
-def test_a_fixed_port_allows_one_worker_a_node_also_while_one_finishes_its_answers():
+def test_fixed_port_prevents_a_start_on_a_node_with_a_running_or_draining_worker():
     scene = Scene(3, worker("a1"), free="abc", one_per_node=True)
     scene.vacating = ["c"]
     assert scene.run(60) == ["start b"]
@@ -295,7 +295,7 @@ def test_a_lack_of_capacity_names_the_fixed_port(has_port):
     assert (scene.said("has room for only 1 of 2"), scene.said("with a fixed port")) == (1, has_port)
 
 
-def test_an_update_starts_first_and_stops_an_old_worker_once_the_new_one_has_proven_itself():
+def test_update_stops_an_old_worker_only_after_the_new_worker_is_stable():
     scene = Scene(2, worker("a1"), worker("b1"), free="c", revision=NEW)
     assert scene.run(5) == ["start c"]
     scene.workers.append(new("c1"))
@@ -304,7 +304,7 @@ def test_an_update_starts_first_and_stops_an_old_worker_once_the_new_one_has_pro
     assert scene.said("revision 1 is healthy") == 1
 
 
-def test_an_update_without_capacity_stops_one_first_and_is_given_up_if_that_capacity_stays_unused():
+def test_update_without_capacity_is_aborted_if_the_capacity_it_freed_stays_unused():
     scene = Scene(2, worker("a1"), worker("b1"), free="", is_busy=True, revision=NEW)
     assert scene.run(5) == ["start None", "end b1"]
     scene.workers, scene.vacating = [worker("a1")], ["b"]
@@ -314,7 +314,7 @@ def test_an_update_without_capacity_stops_one_first_and_is_given_up_if_that_capa
     assert scene.said("revision 1 has failed") == 1
 
 
-def test_an_update_says_that_callers_will_wait_and_stops_nothing_for_a_command_that_fits_nowhere():
+def test_update_stops_the_only_worker_only_if_the_new_command_fits_a_busy_node():
     scene = Scene(1, worker("a1"), free="", revision=NEW)
     assert scene.run(300) == []
     scene.is_busy = True
@@ -322,7 +322,7 @@ def test_an_update_says_that_callers_will_wait_and_stops_nothing_for_a_command_t
     assert scene.said("the update is waiting for free capacity") == scene.said("callers will wait") == 1
 
 
-def test_a_corrected_command_is_not_blamed_for_the_workers_that_it_replaces():
+def test_update_does_not_repeat_configuration_warnings_of_the_outdated_workers():
     stuck = [worker(each, "starting", advice="listens only on loopback") for each in ("a1", "b1")]
     same, corrected = Scene(2, *stuck), Scene(1, *stuck, revision=NEW)
     same.run(5)
@@ -331,13 +331,13 @@ def test_a_corrected_command_is_not_blamed_for_the_workers_that_it_replaces():
     assert corrected.said("it is outdated and not ready") == 1
 
 
-def test_a_changed_count_replaces_none_and_a_restart_replaces_all():
+def test_update_with_an_unchanged_command_replaces_workers_only_with_restart():
     view, service = ServiceView([new("a1")]), ServiceSpec("w", 1, "new")
     assert Scene(1, new("a1"), revision=revision_for_update(service, view, restart=False)).run(60) == []
     assert Scene(1, new("a1"), revision=revision_for_update(service, view, restart=True)).run(60) == ["start a"]
 
 
-def test_the_same_command_on_a_further_machine_shares_its_revision_but_a_given_up_number_is_spent():
+def test_update_reuses_the_revision_number_of_an_identical_service_but_not_an_aborted_number():
     view = ServiceView([], [supervisor("a", 1, revision=4, digest="x")])
     assert revision_for_update(ServiceSpec("w", 3, "x"), view, restart=False) == Revision(4, "x")
     assert revision_for_update(ServiceSpec("w", 2, "x"), view, restart=False).number == 5
@@ -345,13 +345,13 @@ def test_the_same_command_on_a_further_machine_shares_its_revision_but_a_given_u
     assert revision_for_update(ServiceSpec("w", 3, "y"), view, restart=False) == Revision(6, "y", is_canary=True)
 
 
-def test_another_digest_without_an_update_is_only_warned_of():
+def test_changed_command_without_the_update_flag_only_logs_a_warning():
     scene = Scene(1, worker("a1", revision=0, digest="old"), digest="new")
     assert scene.run(60) == []
     assert scene.said("add --update") == 1
 
 
-def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_stops_no_newer_worker():
+def test_outdated_supervisor_starts_missing_workers_only_when_it_is_the_last_supervisor():
     others = [supervisor("me", 1), supervisor("z", 2, 2, revision=1, digest="new")]
     scene = Scene(3, new("a1"), supervisors=others, digest="old")
     assert scene.run(100) == []
@@ -362,7 +362,7 @@ def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_stops_no_newer_
 
 
 @pytest.mark.parametrize(("failing", "ends"), [("a", []), ("d", ["end b1"])])
-def test_an_update_frees_no_more_capacity_while_its_workers_fail_where_an_old_one_served(failing, ends):
+def test_update_stops_no_more_old_workers_while_new_workers_fail_on_a_freed_node(failing, ends):
     old = worker("a1", started=2), worker("b1")
     scene = Scene(2, *old, new("c1"), free=failing, is_busy=True, revision=NEW, digest="new")
     assert "end a1" in scene.run(13)
@@ -376,7 +376,7 @@ def test_an_update_frees_no_more_capacity_while_its_workers_fail_where_an_old_on
     assert scene.said("new workers fail on a, so the remaining old workers keep running") == (not ends)
 
 
-def test_an_update_lasts_until_its_last_worker_has_proven_itself():
+def test_update_is_done_only_after_its_last_worker_is_stable():
     scene = Scene(2, new("a1"), worker("b1"), free="", is_busy=True, revision=NEW, digest="new")
     assert "end b1" in scene.run(15)
     scene.workers[1] = new("b2")
@@ -386,7 +386,7 @@ def test_an_update_lasts_until_its_last_worker_has_proven_itself():
     assert (scene.core.is_updating(scene.now), scene.said("is done")) == (False, 1)
 
 
-def test_it_sees_the_cluster_again_only_if_it_has_seen_it_before():
+def test_log_distinguishes_the_first_connection_to_the_cluster_from_a_reconnection():
     scene = Scene(1, worker("a1"))
     for _ in range(2):
         scene.core.handle_view_unavailable("no agent")
@@ -395,7 +395,7 @@ def test_it_sees_the_cluster_again_only_if_it_has_seen_it_before():
 
 
 @pytest.mark.parametrize(("earlier", "outdated"), [([], None), ([worker("a1")], 0)])
-def test_a_trial_is_shown_as_an_update_only_if_it_replaces_a_worker(earlier, outdated):
+def test_new_revision_publishes_the_outdated_label_only_if_it_replaces_a_worker(earlier, outdated):
     scene = Scene(1, *earlier, free="", is_busy=True, revision=NEW)
     scene.run(5)
     scene.workers = [new("a2")]
@@ -404,7 +404,7 @@ def test_a_trial_is_shown_as_an_update_only_if_it_replaces_a_worker(earlier, out
 
 
 @pytest.mark.parametrize(("count", "digest", "warnings", "number"), [(1, "x", 0, 5), (2, "x", 2, 3), (1, "y", 2, 3)])
-def test_an_equal_command_of_a_higher_revision_does_not_outdate(count, digest, warnings, number):
+def test_supervisor_adopts_a_higher_revision_with_the_same_command_and_count(count, digest, warnings, number):
     both = [supervisor("me", 1, 1, revision=3, digest="x"), supervisor("z", 2, count, revision=5, digest=digest)]
     scene = Scene(1, worker("a1", revision=5, digest=digest), supervisors=both, revision=Revision(3, "x"), digest="x")
     assert (scene.run(5), scene.said("stands by"), scene.core.role.revision.number) == ([], 1, 3)
@@ -425,7 +425,7 @@ def test_a_late_or_overdue_worker_is_not_stopped_while_another_is_suspect():
 
 
 @pytest.mark.parametrize(("state", "failures"), [("starting", 1), ("ready", 0)])
-def test_an_actor_that_exits_while_it_loads_is_the_last_failure(state, failures):
+def test_actor_that_exits_while_loading_is_reported_as_a_failure(state, failures):
     scene, actor = Scene(1), worker("a1", state)
     scene.until("start a")
     number = scene.starts[0].number
@@ -456,7 +456,7 @@ def test_each_change_of_a_worker_is_logged_once():
         (worker("a1"), 10.25, "has ended"),
     ],
 )
-def test_a_worker_has_proven_itself_after_10_s(row, seconds, words):
+def test_exit_message_depends_on_whether_the_worker_was_ready_for_10_s(row, seconds, words):
     scene = Scene(1, row, free="")
     scene.run(seconds)
     scene.show()
@@ -480,18 +480,18 @@ def test_a_worker_that_is_replaced_is_logged_with_its_cause(row, cause):
 
 
 @pytest.mark.parametrize("row", [sick("a1", "failing"), worker("a1", health="overdue")])
-def test_a_worker_that_answers_its_check_is_left_to_its_keeper(row):
+def test_supervisor_does_not_stop_a_worker_that_still_responds_to_health_checks(row):
     assert Scene(1, row, start_timeout_s=5).run(40) == []
 
 
-def test_the_start_time_begins_anew_when_a_worker_ceases_to_be_ready():
+def test_start_timeout_restarts_when_a_ready_worker_becomes_unready():
     scene = Scene(1, worker("a1"), start_timeout_s=20)
     scene.run(30)
     scene.workers = [worker("a1", "starting")]
     assert scene.until("end a1") == 20
 
 
-def test_only_ready_workers_that_stay_are_ready():
+def test_ready_workers_excludes_starting_suspect_and_faulty_workers():
     rows = worker("a1"), worker("b1", "starting"), worker("c1", "suspect"), worker("d1", trouble="gpu")
     scene = Scene(4, *rows, free="")
     scene.run()
@@ -501,7 +501,7 @@ def test_only_ready_workers_that_stay_are_ready():
     )
 
 
-def test_a_name_that_others_use_too_is_warned_of_once():
+def test_service_name_shared_with_other_users_is_warned_about_once():
     scene = Scene(1, worker("a1"))
     scene.other_users = ("bob", "cy")
     scene.run(2)
@@ -510,7 +510,7 @@ def test_a_name_that_others_use_too_is_warned_of_once():
     ]
 
 
-def test_a_worker_that_is_stopped_gets_10_s_and_its_exit_is_not_logged():
+def test_stop_request_is_repeated_after_10_s_and_the_expected_exit_is_not_logged():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert (scene.until("end b1"), scene.until("end b1")) == (2, 9.75)
     scene.show(worker("a1"))
@@ -521,14 +521,14 @@ def test_a_worker_that_is_stopped_gets_10_s_and_its_exit_is_not_logged():
 
 
 @pytest.mark.parametrize(("state", "counts_after"), [("ready", 9.75), ("suspect", None), ("starting", None)])
-def test_a_lost_stop_is_taken_back_only_for_a_worker_that_serves(state, counts_after):
+def test_worker_that_missed_its_stop_request_counts_again_only_if_it_is_ready(state, counts_after):
     scene = Scene(1, worker("a1"), worker("b1"), free="c")
     scene.until("end b1")
     assert scene.show(worker("b1", state), seconds=9.75) == ["start c"]
     assert ("withdraw 1" in scene.run()) == bool(counts_after)
 
 
-def test_a_surplus_must_last_2_s_without_a_break():
+def test_surplus_worker_is_stopped_only_after_2_s_of_uninterrupted_surplus():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert scene.run(1.5) + scene.show(worker("a1"), worker("b1", "suspect")) == []
     scene.workers[1] = worker("b1")
@@ -536,7 +536,7 @@ def test_a_surplus_must_last_2_s_without_a_break():
     assert scene.until("end b1") == 2.5
 
 
-def test_an_isolated_node_says_what_it_does_and_starts_only_on_itself():
+def test_supervisor_on_an_isolated_node_cancels_remote_starts_and_logs_why():
     scene = Scene(3, worker("c1"), free="ab")
     assert scene.run() == ["start a", "start b"]
     scene.isolated_on, scene.lines = "a", []
@@ -550,7 +550,7 @@ def test_an_isolated_node_says_what_it_does_and_starts_only_on_itself():
     ]
 
 
-def test_a_queued_start_is_for_the_nodes_that_the_supervisor_hears():
+def test_queued_start_is_resubmitted_when_the_node_becomes_isolated_or_reconnects():
     scene = Scene(1, free="", is_busy=True)
     assert scene.run() == ["start None"]
     scene.isolated_on = "a"
@@ -578,7 +578,7 @@ def test_a_lack_of_capacity_is_logged_after_2_s_and_again_when_it_has_changed_or
     assert scene.warnings == [f"has room for only {placed} of 3 workers: no GPU is free" for placed in (1, 2, 2)]
 
 
-def test_a_lack_of_capacity_is_not_logged_while_a_start_is_open_or_a_node_pauses():
+def test_lack_of_capacity_is_not_logged_during_a_pending_start_or_node_backoff():
     scene = Scene(2, free="a")
     scene.run()
     scene.free = ""
@@ -600,7 +600,7 @@ def test_a_queued_start_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
     assert scene.starts[-1].search.excluded_nodes == ("a",)
 
 
-def test_a_worker_that_is_stopped_is_not_counted_among_those_that_are_placed():
+def test_worker_being_stopped_is_not_counted_as_running_in_the_log():
     scene = Scene(2, worker("a1", "starting"), worker("b1"), free="a", start_timeout_s=5)
     assert scene.run(7) == ["end a1", "start a"]
     assert scene.said("starts a worker on a (1 of 2 running)")

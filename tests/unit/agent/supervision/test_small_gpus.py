@@ -41,7 +41,7 @@ def updating(count, *workers, **how):
 
 
 @pytest.mark.parametrize("old", ["c1", "d1"])
-def test_a_command_returns_after_30_s_and_serves_until_its_successor_is_proven(old):
+def test_worker_on_a_small_gpu_moves_to_a_fast_gpu_that_has_been_free_for_30_s(old):
     lab = Lab(1, worker(old), free="a")
     assert lab.until("start a") == 30
     assert lab.show(worker(old), worker("a1", started=2), seconds=12) == ["withdraw 1"]
@@ -49,12 +49,12 @@ def test_a_command_returns_after_30_s_and_serves_until_its_successor_is_proven(o
 
 
 @pytest.mark.parametrize(("workers", "orders"), [("a1 c1", []), ("a1 c1 c2", ["start a"]), ("a1 d1", ["start a"])])
-def test_only_a_small_apu_is_kept_for_the_spread(workers, orders):
+def test_worker_stays_on_a_small_apu_but_not_on_integrated_graphics_to_keep_the_spread(workers, orders):
     lab = Lab(len(workers.split()), *map(worker, workers.split()), free="a")
     assert (lab.run(40), bool(lab.label(REMARK))) == (orders, bool(orders))
 
 
-def test_a_card_on_which_the_service_has_failed_is_left_alone_for_30_minutes():
+def test_failed_move_to_a_fast_gpu_is_not_retried_for_30_minutes():
     lab = Lab(1, worker("d1"), free="a")
     lab.until("start a")
     lab.fail(1)
@@ -72,7 +72,7 @@ def test_a_card_on_which_the_service_has_failed_is_left_alone_for_30_minutes():
         {"supervisors": [supervisor("me", 1, 1, moves=True, leaves_small_gpus=True), supervisor("b", 2, moves=True)]},
     ],
 )
-def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
+def test_worker_that_cannot_leave_a_small_gpu_gets_a_restart_hint_naming_the_free_node(how):
     lab = Lab(1, worker("d1"), free="a", **how)
     assert lab.run(60) == []
     assert lab.label(REMARK).startswith("it runs on the small GPU of d: a faster GPU is free on a")
@@ -81,7 +81,7 @@ def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
     assert (lab.run(6), lab.label(REMARK)) == ([], None)
 
 
-def test_a_sleeping_service_keeps_its_card_while_its_supervisor_restarts():
+def test_fast_gpu_stays_free_for_an_idle_on_demand_service_while_its_supervisor_restarts():
     lab = Lab(1, worker("d1"), free="a", fast={"sleeping_service": "chat"})
     assert lab.run(60) == []
     lab.fast = {}
@@ -93,7 +93,7 @@ def test_a_sleeping_service_keeps_its_card_while_its_supervisor_restarts():
 
 
 @pytest.mark.parametrize(("workers", "own", "sleeper"), [(0, {}, "web"), (1, {}, ""), (0, {"idle_limit_s": 5}, "")])
-def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, workers, own, sleeper):
+def test_only_always_on_services_leave_a_fast_gpu_free_for_an_idle_on_demand_service(cluster, workers, own, sleeper):
     cluster.add_node("b", way="one_gpu")
     cluster.add_supervisor("a", {"shoal.idle": 60, "count": workers})
     assert (
@@ -106,7 +106,7 @@ def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, 
 
 @pytest.mark.parametrize("how", [{"moves_off_small_gpus": False}, {"stop_first": True}])
 @pytest.mark.parametrize(("kept", "lost"), list(permutations(["a1", "c1", "d1"], 2)))
-def test_the_class_never_decides_which_actor_survives_a_partition(how, kept, lost):
+def test_gpu_speed_does_not_affect_which_actor_survives_a_partition(how, kept, lost):
     replaced = worker(lost), worker(kept, started=9, follows=f"{lost[0]}:1")
     in_minority = worker(lost, follows="minority"), worker(kept, started=9)
     younger = worker(lost, started=9), worker(kept)
@@ -115,7 +115,7 @@ def test_the_class_never_decides_which_actor_survives_a_partition(how, kept, los
 
 
 @pytest.mark.parametrize("free", ["c", "d", ""])
-def test_an_update_replaces_in_place_and_waits_for_the_card_until_10_s_after_the_drain(free):
+def test_update_waits_10_s_after_the_drain_for_the_fast_gpu_before_using_a_small_gpu(free):
     lab = updating(1, worker("a1"), free=free)
     assert lab.run(4) == ["start None", "end a1"]
     assert lab.starts[0].search.needs_fast_gpu
@@ -127,18 +127,18 @@ def test_an_update_replaces_in_place_and_waits_for_the_card_until_10_s_after_the
 
 
 @pytest.mark.parametrize("fast", [{"has_busy_node": False, "in_place_nodes": ()}, {"speed": CPU_SPEED}])
-def test_a_successor_that_no_fast_gpu_suits_takes_the_small_one_without_downtime(fast):
+def test_update_uses_a_small_gpu_without_downtime_if_no_fast_gpu_fits(fast):
     assert updating(1, worker("a1"), free="c", fast=fast).run(1) == ["start c"]
 
 
-def test_an_actor_whose_start_needs_a_node_takes_the_small_gpu():
+def test_update_falls_back_to_a_small_gpu_when_the_queued_start_fails():
     lab = updating(1, worker("a1"), free="c")
     assert lab.run(1) == ["start None"]
     lab.fail(1)
     assert lab.run(5) == ["start c"]
 
 
-def test_a_start_that_failed_before_any_limit_to_fast_gpus_does_not_waive_a_later_one():
+def test_start_failure_before_small_gpus_existed_does_not_lift_the_fast_gpu_requirement():
     lab = updating(1, worker("a1"), free="")
     lab.has_small_gpus = False
     assert (lab.run(1), lab.label("shoal.awaits_fast_gpu")) == (["start None"], None)
@@ -148,7 +148,7 @@ def test_a_start_that_failed_before_any_limit_to_fast_gpus_does_not_waive_a_late
     assert lab.starts[-1].search.needs_fast_gpu
 
 
-def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_up_the_card():
+def test_start_failure_after_the_old_worker_stopped_does_not_lift_the_fast_gpu_requirement():
     lab = updating(1, worker("a1"), free="c")
     assert lab.run(4) == ["start None", "end a1"]
     lab.vacating = ("a",)
@@ -159,17 +159,17 @@ def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_u
 
 
 @pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])
-def test_a_name_alone_makes_no_service_prefer_fast_gpus(cluster, task, prefers):
+def test_service_prefers_fast_gpus_for_a_model_but_not_for_a_workload_class_alone(cluster, task, prefers):
     assert bool(CapacityFinder(cluster, {"task": task}).gpu_classifier.fast_gpu_requirement) is prefers
 
 
-def test_a_higher_count_takes_the_small_gpu_before_the_card_is_cleared():
+def test_update_with_a_higher_count_starts_on_the_small_gpu_before_stopping_the_old_worker():
     lab = updating(2, worker("a1"), free="d")
     assert lab.run(5) == ["start d"]
     assert lab.show(worker("a1"), new("d1"), seconds=15) == ["withdraw 1", "start None", "end a1"]
 
 
-def test_a_standby_blames_no_node_for_the_workers_that_updates_have_stopped():
+def test_standby_does_not_count_workers_stopped_by_an_update_as_node_failures():
     me = supervisor("me", 1, 1)
     lab = Lab(1, free="ac", supervisors=[me, supervisor("b", 2, 1, revision=1, digest="new", trial=True)])
     for instance in ("a1", "a2"):

@@ -37,7 +37,7 @@ def occupy(cluster):
     cluster.holding = {f"job{at}": (node, math.inf) for at, node in enumerate("aabb")}
 
 
-def test_a_job_that_overtakes_an_earlier_one_does_not_cancel_it(cluster, clock, jobs):
+def test_later_job_that_starts_first_does_not_cancel_the_earlier_job(cluster, clock, jobs):
     with cluster.supervise(2, command=["serve"], node="a"):
         assert clock.wait(lambda: len(jobs) == 2, 5)
         run(cluster, jobs[1], "a")
@@ -46,7 +46,7 @@ def test_a_job_that_overtakes_an_earlier_one_does_not_cancel_it(cluster, clock, 
 
 
 @pytest.mark.parametrize(("published", "keeps_turn"), [("web", True), ("", False), ("sidecar", False)])
-def test_a_worker_with_another_claim_ends_no_job_that_publishes_the_service(
+def test_unrelated_worker_does_not_cancel_a_queued_job_that_publishes_the_service(
     cluster, clock, jobs, published, keeps_turn
 ):
     cluster.published_by_jobs = published
@@ -59,7 +59,7 @@ def test_a_worker_with_another_claim_ends_no_job_that_publishes_the_service(
 
 
 @pytest.mark.parametrize(("then", "calls"), [("waits", 1), ("is refused", 2), ("returns", 2), ("keeps its claim", 2)])
-def test_a_worker_with_another_claim_ends_no_start_that_waits_in_reserve(cluster, clock, then, calls):
+def test_unrelated_worker_does_not_cancel_a_start_that_is_waiting_for_a_reservation(cluster, clock, then, calls):
     def start(node, **_):
         nodes.append(node)
         reserving = PendingReservation({"wait_s": True}, None)
@@ -80,7 +80,7 @@ def test_a_worker_with_another_claim_ends_no_start_that_waits_in_reserve(cluster
     assert nodes == [None] * calls
 
 
-def test_starts_on_two_nodes_may_choose_the_same_claim_id(cluster, clock):
+def test_starts_with_the_same_claim_id_on_two_nodes_are_tracked_separately(cluster, clock):
     def start(node, **_):
         record_claims_for_supervisor([{"claim_id": "actor", "node_id": f"id-{node}"}])
         clock.sleep(1)
@@ -94,7 +94,7 @@ def test_starts_on_two_nodes_may_choose_the_same_claim_id(cluster, clock):
         cluster.await_line("the start on b has failed: MemoryError", 10)
 
 
-def test_a_worker_on_the_claim_of_an_earlier_start_ends_the_open_start(cluster, clock):
+def test_worker_using_a_claim_of_an_earlier_start_completes_the_pending_start(cluster, clock):
     def start(**_):
         if not pool:
             pool.extend(["first", "second", "third"])
@@ -109,9 +109,7 @@ def test_a_worker_on_the_claim_of_an_earlier_start_ends_the_open_start(cluster, 
     assert [line for line in lines if "cancels" in line] == []
 
 
-def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a_claim_to_a_helper(
-    cluster, clock, monkeypatch
-):
+def test_exited_worker_is_replaced_although_a_helper_still_holds_the_claim_of_its_start(cluster, clock, monkeypatch):
     def start(node, **_):
         record_claims_for_supervisor([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
         workers.append(cluster.add_worker(node))
@@ -127,7 +125,7 @@ def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a
 
 
 @pytest.mark.parametrize("claim_ids", [("first", "second"), ("actor", "actor")])
-def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_granted_the_claim(
+def test_queued_start_completes_when_another_agent_on_the_machine_granted_the_claim(
     cluster, clock, monkeypatch, claim_ids
 ):
     def start(**_):
@@ -150,7 +148,7 @@ def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_g
         assert clock.wait(lambda: len(cluster.instances()) == 2, 20)
 
 
-def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(cluster, clock, monkeypatch):
+def test_reappearing_worker_does_not_complete_another_start_loading_on_its_node(cluster, clock, monkeypatch):
     def start(node, **_):
         nodes.append(node)
         record_claims_for_supervisor(
@@ -172,7 +170,7 @@ def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(clu
     assert nodes == ["a", "a"]
 
 
-def test_a_worker_that_returns_on_the_claim_of_an_earlier_start_makes_its_replacement_a_surplus(cluster, clock):
+def test_reappearing_worker_cancels_the_start_of_its_replacement(cluster, clock):
     def start(**_):
         if not cluster.rows and not away:  # the later actors are slow, and will claim for themselves
             record_claims_for_supervisor([{"claim_id": "first", "node_id": "id-a"}])
@@ -198,7 +196,7 @@ def on_demand(cluster, clock, jobs):
 
 
 @pytest.mark.usefixtures("on_demand")
-def test_the_failed_load_of_a_withdrawn_start_counts_although_a_later_start_is_open(cluster, clock, jobs):
+def test_failed_load_of_a_cancelled_start_excludes_its_node_despite_a_later_pending_start(cluster, clock, jobs):
     grant(jobs[0], "a")
     other = cluster.add_worker("b", "starting", jobs[0].batch.spec.terms.labels)
     clock.sleep(1)
@@ -214,7 +212,7 @@ def test_the_failed_load_of_a_withdrawn_start_counts_although_a_later_start_is_o
 
 
 @pytest.mark.usefixtures("on_demand")
-def test_a_failed_load_is_not_charged_to_another_worker_on_its_node(cluster, clock, jobs):
+def test_failed_load_does_not_stop_another_starting_worker_on_the_same_node(cluster, clock, jobs):
     other = cluster.add_worker("a", "starting", jobs[0].batch.spec.terms.labels)
     loading = run(cluster, jobs[0], "a", "starting")
     clock.sleep(1)
@@ -224,7 +222,7 @@ def test_a_failed_load_is_not_charged_to_another_worker_on_its_node(cluster, clo
     assert (cluster.instances(), len(jobs)) == ([other], 1)
 
 
-def test_a_given_up_update_shows_the_log_of_a_hanging_worker_and_not_of_a_later_job(cluster, clock, jobs):
+def test_aborted_update_shows_the_log_of_the_hanging_worker_and_not_of_a_later_job(cluster, clock, jobs):
     with cluster.supervise(3, command=["serve"], restart=True, start_time=20) as supervisor:
         assert clock.wait(lambda: len(jobs) == 2, 5)
         run(cluster, jobs[0], "a", "starting")

@@ -37,12 +37,12 @@ def assert_start_after(seconds, cluster):
     assert len(cluster.starts) == 1
 
 
-def test_the_successor_waits_for_the_old_claim_beside_free_capacity(stopping):
+def test_replacement_waits_for_the_old_claim_to_end_even_with_free_capacity(stopping):
     assert_start_after(49, stopping)
     assert sum("waits for the claim a1 on a" in line for line in stopping.lines) == 1
 
 
-def test_a_silent_node_is_awaited_through_a_restart_and_until_it_is_dead(stopping, clock):
+def test_replacement_waits_for_an_unresponsive_node_until_the_node_is_declared_dead(stopping, clock):
     stopping.errors["call claims"] = TryAgain("a does not answer")
     for state, seconds in (("left", 5), ("alive", 100), ("dead", 0)):
         stopping.nodes["a"].state = state
@@ -50,7 +50,7 @@ def test_a_silent_node_is_awaited_through_a_restart_and_until_it_is_dead(stoppin
     assert_start_after(10, stopping)
 
 
-def test_a_worker_that_dies_with_its_node_is_replaced_after_one_dial(cluster, clock):
+def test_worker_on_a_dead_machine_is_replaced_after_one_failed_connection_probe(cluster, clock):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True):
         clock.sleep(11)
@@ -92,7 +92,9 @@ def orphaned(cluster, clock):
         ("suspect", {}, 90),
     ],
 )
-def test_a_worker_without_its_agent_is_awaited_for_its_lease_and_grace(cluster, state, options, seconds):
+def test_replacement_waits_for_lease_plus_grace_if_the_old_machine_is_up_without_its_agent(
+    cluster, state, options, seconds
+):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True, **options):
         stop_agent(cluster, state)
@@ -102,14 +104,14 @@ def test_a_worker_without_its_agent_is_awaited_for_its_lease_and_grace(cluster, 
 
 
 @pytest.mark.parametrize(("grace", "seconds"), [(5, 65), ("polite", 90)])
-def test_the_grace_may_be_fixed_in_the_start_function(cluster, grace, seconds):
+def test_grace_bound_in_a_partial_start_function_sets_the_wait_for_the_old_worker(cluster, grace, seconds):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True, start=partial(cluster.start, grace=grace)):
         stop_agent(cluster)
         assert_start_after(seconds, cluster)
 
 
-def test_the_lease_is_asked_for_until_the_node_answers(cluster, clock):
+def test_lease_query_is_retried_until_the_node_responds(cluster, clock):
     cluster.add_worker("b")
     cluster.errors["call show"] = TryAgain("the agent is busy")
     with cluster.supervise(stop_first=True):
@@ -118,7 +120,7 @@ def test_the_lease_is_asked_for_until_the_node_answers(cluster, clock):
         assert_start_after(90, cluster)
 
 
-def test_the_workers_of_one_node_share_a_dial_every_4_seconds(cluster, clock):
+def test_workers_of_one_node_share_one_connection_probe_every_4_seconds(cluster, clock):
     for _ in range(3):
         cluster.add_worker("b")
     with cluster.supervise(3, stop_first=True):
@@ -127,25 +129,25 @@ def test_the_workers_of_one_node_share_a_dial_every_4_seconds(cluster, clock):
     assert len(cluster.dials) == 10
 
 
-def test_silence_ends_the_wait(orphaned):
+def test_replacement_starts_once_the_old_workers_machine_stops_answering_probes(orphaned):
     orphaned.are_machines_up = False
     assert_start_after(9.5, orphaned)
 
 
-def test_one_lost_dial_does_not_end_the_wait(orphaned, clock):
+def test_single_failed_probe_does_not_end_the_wait_for_the_old_worker(orphaned, clock):
     orphaned.are_machines_up = False
     clock.sleep(6)
     orphaned.are_machines_up = True
     assert_start_after(63, orphaned)
 
 
-def test_forget_ends_the_wait_but_a_restart_of_the_own_agent_does_not(orphaned):
+def test_replacement_starts_when_the_old_node_is_forgotten_but_not_when_it_is_merely_unknown(orphaned):
     del orphaned.nodes["b"]
     orphaned.after(30, lambda: orphaned.status_of_agent.update(forgotten=["id-b"]))
     assert_start_after(30, orphaned)
 
 
-def test_an_agent_that_returns_is_asked_for_the_end_of_the_claim(orphaned, clock):
+def test_replacement_waits_for_the_claim_reported_by_an_agent_that_comes_back(orphaned, clock):
     orphaned.errors.clear()
     orphaned.nodes["b"].state, orphaned.holding["b1"] = "alive", ("b", clock.now + 100)
     assert_start_after(100, orphaned)
@@ -159,7 +161,7 @@ def test_a_worker_that_exits_with_its_embedded_agent_is_not_awaited(cluster, clo
         assert (cluster.instances(), cluster.dials) == (["a1"], [])
 
 
-def test_a_machine_is_up_if_its_port_refuses_or_accepts(monkeypatch):
+def test_machine_counts_as_up_if_its_port_accepts_or_refuses_connections(monkeypatch):
     with socket.socket() as agent:
         agent.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{agent.getsockname()[1]}"
@@ -179,7 +181,7 @@ def test_a_new_supervisor_waits_for_a_worker_that_it_has_never_seen(cluster):
 
 
 @pytest.mark.parametrize(("takes_over", "seconds"), [(True, 50), (False, 80)])
-def test_a_standby_without_the_option_waits_too(cluster, clock, takes_over, seconds):
+def test_standby_without_stop_first_honours_stop_first_of_the_active_supervisor(cluster, clock, takes_over, seconds):
     cluster.add_worker("a")
     cluster.add_supervisor("b", {"count": 1, "shoal.revision": 0, "shoal.stop_first": True})
     with cluster.supervise():
@@ -217,7 +219,7 @@ def test_the_next_worker_is_stopped_when_the_previous_successor_serves():
         (supervisor("b", 9, 1, version="0.9.0"), None),
     ],
 )
-def test_a_supervisor_that_would_not_wait_is_named_once(other, words):
+def test_other_supervisor_that_would_ignore_stop_first_is_warned_about_once(other, words):
     scene = Scene(1, worker("a1"), supervisors=[supervisor("me", 5, 1, stop_first=True), other], stop_first=True)
     scene.run(5)
     assert [words in line for line in scene.warnings] == ([True] if words else [])

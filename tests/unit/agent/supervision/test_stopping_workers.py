@@ -14,7 +14,7 @@ def full(cluster):
     return cluster
 
 
-def test_start_gets_the_grace_and_the_search_for_a_node_does_not(cluster):
+def test_grace_is_passed_to_the_start_function_but_not_to_the_capacity_search(cluster):
     with cluster.supervise(gpus=1, grace="1m") as supervisor:
         supervisor.wait()
     assert cluster.starts[0]["grace"] == "1m"
@@ -39,7 +39,7 @@ def test_the_successor_of_a_cancelled_actor_starts_on_its_node_when_it_has_stopp
     assert not any("warning" in line for line in full.lines)
 
 
-def test_an_update_outlasts_a_slow_stop_without_a_start_that_must_wait(full):
+def test_update_does_not_queue_a_start_while_the_old_worker_is_slowly_stopping(full):
     def start(node, **more):
         if node is None:
             assert not full.holding, "it is called without a node during the stop"

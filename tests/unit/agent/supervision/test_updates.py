@@ -30,12 +30,12 @@ def full(count, *rows, revision=NEW):
         ([], [supervisor("a", 1, 1, revision=4, digest="new", given_up="4:new")], {}, (5, 0, True)),
     ],
 )
-def test_the_next_revision_is_on_trial_unless_its_command_serves_already(rows, supervisors, how, revision):
+def test_next_revision_is_a_canary_unless_its_command_is_already_serving(rows, supervisors, how, revision):
     found = revision_for_update(ServiceSpec("w", 1, "new"), ServiceView(rows, supervisors), **{"restart": False} | how)
     assert (found.digest, (found.number, found.restart_number, found.is_canary)) == ("new", revision)
 
 
-def test_a_supervisor_tells_the_cluster_its_revision_and_the_last_three_that_were_given_up():
+def test_supervisor_publishes_its_revision_and_the_last_three_aborted_revisions():
     others = [supervisor("z", 1, given_up="1:a 2:b 3:c 4:d")]
     scene = Scene(2, worker("a1"), free="", supervisors=others, revision=Revision(5, "new", 5, is_canary=True))
     scene.run()
@@ -54,14 +54,14 @@ def test_the_progress_of_an_update_is_logged_at_each_step():
     assert [line for line in scene.lines if "revision" in line] == [*progress, "the update to revision 1 is done"]
 
 
-def test_a_trial_is_an_update_until_its_own_worker_has_proven_itself():
+def test_canary_revision_counts_as_updating_until_its_own_worker_is_stable():
     scene = Scene(1, worker("a1"), free="", revision=NEW, digest="new")
     scene.run(11)
     scene.show(seconds=1)
     assert (scene.core.is_updating(scene.now), scene.label("shoal.trial")) == (True, True)
 
 
-def test_a_worker_without_labels_is_taken_for_that_of_the_start_on_its_node():
+def test_unlabelled_worker_is_attributed_to_the_pending_start_on_its_node():
     scene = Scene(1, worker("a1"), free="b", revision=NEW, digest="new")
     scene.run()
     assert scene.show(worker("a1"), worker("b1", started=2), seconds=13) == ["withdraw 1", "end a1"]
@@ -71,11 +71,11 @@ def test_a_worker_without_labels_is_taken_for_that_of_the_start_on_its_node():
     assert not scene.said("revision 1 is healthy")
 
 
-def test_an_update_starts_no_worker_while_one_is_suspect():
+def test_update_starts_no_worker_while_any_worker_is_suspect():
     assert Scene(2, worker("a1"), worker("b1", "suspect"), revision=NEW).run(30) == []
 
 
-def test_capacity_is_freed_after_2_s_without_any_that_becomes_free():
+def test_update_stops_an_old_worker_for_capacity_after_2_s_unless_a_worker_is_draining():
     scene = full(2, worker("a1"), worker("b1"))
     assert scene.until("end b1") == 2
     assert (scene.lines[-1], scene.warnings) == (
@@ -89,18 +89,18 @@ def test_capacity_is_freed_after_2_s_without_any_that_becomes_free():
     assert 1 <= scene.until("end b1") <= 3
 
 
-def test_capacity_is_freed_only_where_the_new_command_would_fit():
+def test_update_stops_an_old_worker_only_on_a_node_where_the_new_command_fits():
     scene = full(2, worker("a1"), worker("b1"))
     scene.suits = "a"
     assert scene.run(5) == ["start None", "end a1"]
 
 
 @pytest.mark.parametrize(("row", "seconds"), [(worker("a1"), 180), (sick("a1", "failing"), 2)])
-def test_with_too_few_workers_one_that_serves_is_stopped_in_place_only_after_3_minutes(row, seconds):
+def test_update_below_the_count_waits_3_minutes_before_stopping_a_healthy_old_worker(row, seconds):
     assert full(2, row).until("end a1") == seconds
 
 
-def test_capacity_that_stays_unused_for_a_minute_gives_a_trial_up():
+def test_canary_is_aborted_when_freed_capacity_stays_unused_for_a_minute():
     scene = full(2, worker("a1"), worker("b1"))
     scene.until("end b1")
     assert scene.show(worker("a1"), seconds=59.75) == []
@@ -110,20 +110,20 @@ def test_capacity_that_stays_unused_for_a_minute_gives_a_trial_up():
 
 
 @pytest.mark.parametrize("rows", [[worker("a1"), new("b2", "starting")], [worker("a1", "suspect")]])
-def test_that_minute_does_not_run_while_a_worker_loads_or_is_suspect(rows):
+def test_canary_is_not_aborted_for_unused_capacity_while_a_worker_is_starting_or_suspect(rows):
     scene = full(2, worker("a1"), worker("b1"))
     scene.until("end b1")
     scene.show(*rows, seconds=70)
     assert not scene.said("revision 1 has failed")
 
 
-def test_no_second_worker_is_stopped_in_place_while_the_first_is_not_replaced():
+def test_update_stops_no_second_old_worker_until_the_first_is_replaced():
     scene = full(2, worker("a1"), worker("b1"), revision=PROVEN)
     scene.until("end b1")
     assert scene.show(worker("a1"), seconds=200) == []
 
 
-def test_an_update_that_has_freed_capacity_lasts_until_that_capacity_is_used():
+def test_update_stays_in_progress_while_the_stopped_old_worker_has_no_replacement():
     scene = full(1, worker("a1"), revision=PROVEN)
     scene.until("end a1")
     scene.show(seconds=5)
@@ -131,7 +131,7 @@ def test_an_update_that_has_freed_capacity_lasts_until_that_capacity_is_used():
     assert scene.warnings[0] == "has no room for a second worker, so callers will wait until the new one is ready"
 
 
-def test_an_update_that_is_overtaken_is_over_and_is_not_called_done():
+def test_update_superseded_by_a_newer_revision_ends_without_being_logged_as_done():
     scene = Scene(1, worker("a1"), free="", revision=PROVEN, digest="new")
     scene.run(3)
     assert scene.warnings == ["the update is waiting for free capacity: no GPU is free"]
@@ -148,30 +148,30 @@ def test_an_update_that_is_overtaken_is_over_and_is_not_called_done():
 
 
 @pytest.mark.parametrize(("state", "ends"), [("ready", []), ("starting", ["end b1"])])
-def test_the_serving_worker_of_an_overtaken_update_stops_no_older_one_before_its_proof(state, ends):
+def test_ready_worker_of_a_superseded_update_displaces_an_old_worker_only_once_stable(state, ends):
     scene = Scene(1, worker("a1"), new("b1", state), free="", revision=Revision(2, "x", is_canary=True))
     assert scene.run(10) == ends
     assert ("end a1" in scene.run(2.25)) == (not ends)
 
 
-def test_a_surplus_during_an_update_spares_the_new_worker_that_is_furthest():
+def test_surplus_during_an_update_stops_the_starting_new_worker_and_keeps_the_ready_one():
     scene = Scene(1, worker("a1"), new("b1", "starting"), new("c1"), revision=NEW, digest="new")
     assert scene.run(5) == ["end b1"]
 
 
-def test_equal_workers_of_several_revisions_keep_their_spread():
+def test_surplus_among_revisions_with_the_same_command_is_chosen_to_keep_the_spread():
     rows = worker("a1", revision=2, digest="new"), worker("a2", started=2, revision=2, digest="new"), new("b1")
     assert Scene(2, *rows, revision=Revision(2, "new"), digest="new").run(3) == ["end a2"]
 
 
-def test_the_workers_of_a_given_up_revision_are_replaced_also_without_an_update():
+def test_workers_of_an_aborted_revision_are_replaced_without_the_update_flag():
     me = supervisor("me", 1, 1, given_up="1:new")
     scene = Scene(1, new("a1"), free="b", supervisors=[me], digest="old")
     assert (scene.run(), scene.warnings) == (["start b"], [])
 
 
 @pytest.mark.parametrize(("digest", "trial", "number"), [("new", False, 4), ("new", True, 0), ("old", False, 0)])
-def test_the_current_command_needs_no_update_to_join_its_proven_revision(digest, trial, number):
+def test_supervisor_with_the_same_command_adopts_a_stable_revision_without_the_update_flag(digest, trial, number):
     others = [supervisor("z", 1, 1, revision=4, digest="new", trial=trial)]
     scene = Scene(1, new("a1"), supervisors=others, digest=digest)
     scene.run()
@@ -181,7 +181,7 @@ def test_the_current_command_needs_no_update_to_join_its_proven_revision(digest,
 @pytest.mark.parametrize(
     ("count", "restart", "ran_before", "kept"), [(2, 0, True, 2), (6, 0, True, 6), (2, 1, True, 4), (2, 0, False, 4)]
 )
-def test_a_running_supervisor_takes_the_count_of_the_update_that_it_joins(count, restart, ran_before, kept):
+def test_running_supervisor_adopts_the_count_of_an_update_with_the_same_command(count, restart, ran_before, kept):
     me = supervisor("me", 1, 4, digest="new")
     scene = Scene(4, free="", supervisors=[me], digest="new")
     if ran_before:
@@ -193,7 +193,7 @@ def test_a_running_supervisor_takes_the_count_of_the_update_that_it_joins(count,
     assert (scene.label("shoal.revision"), scene.label("count")) == (1, kept)
 
 
-def test_the_count_of_an_update_outlasts_its_supervisor_even_if_an_earlier_update_had_the_same_revision():
+def test_updated_count_persists_after_the_updater_exits_even_with_a_reused_revision_number():
     me = supervisor("me", 1, 4, revision=1, digest="new")
     scene = Scene(4, free="", revision=PROVEN, digest="new")
     for count in (2, 3):  # an update that starts no worker leaves no trace of its number
@@ -205,7 +205,7 @@ def test_the_count_of_an_update_outlasts_its_supervisor_even_if_an_earlier_updat
 
 
 @pytest.mark.parametrize("restart", [0, 1])
-def test_a_supervisor_that_joins_an_update_does_not_say_that_the_other_is_gone(restart):
+def test_supervisor_that_adopts_an_update_does_not_log_that_the_updater_is_gone(restart):
     me = supervisor("me", 1, 4, digest="new")
     scene = Scene(4, free="", supervisors=[me], digest="new")
     scene.run()
@@ -217,7 +217,7 @@ def test_a_supervisor_that_joins_an_update_does_not_say_that_the_other_is_gone(r
     assert scene.lines[-1] == f"keeps {4 if restart else 2} workers running"
 
 
-def test_an_outdated_supervisor_that_acts_shows_the_count_of_the_latest_proven_revision():
+def test_outdated_active_supervisor_publishes_the_count_of_the_latest_stable_revision():
     others = [
         supervisor("y", 1, 2, revision=1, digest="new"),
         supervisor("z", 2, 5, revision=2, digest="x", trial=True),
@@ -234,13 +234,13 @@ def standby(*rows, count=2, **more):
     return Scene(count, *rows, supervisors=[supervisor("me", 2, count), supervisor("z", 1, count, **labels)], **more)
 
 
-def test_a_standby_stops_a_surplus_that_has_lasted_30_s():
+def test_standby_stops_a_surplus_worker_after_30_s():
     scene = standby(worker("a1"), worker("b1"), worker("c1"))
     assert scene.until("end c1") == 32
     assert (scene.said("steps in: there have been too many workers for 30 s"), scene.warnings) == (1, [])
 
 
-def test_a_standby_that_has_stepped_in_acts_until_all_is_in_order():
+def test_standby_that_has_intervened_keeps_reconciling_until_the_service_converges():
     scene = standby(worker("a1"), free="b")
     scene.run(31)
     scene.show(worker("a1"), worker("b1", "starting"))
@@ -250,7 +250,7 @@ def test_a_standby_that_has_stepped_in_acts_until_all_is_in_order():
 
 
 @pytest.mark.parametrize("pause", ["blind", "loading"])
-def test_the_30_s_of_a_standby_begin_anew_after_a_break(pause):
+def test_standbys_30_s_timer_restarts_after_an_agent_outage_or_a_starting_worker(pause):
     scene = standby(free="b")
     scene.run(20)
     if pause == "blind":
@@ -261,12 +261,12 @@ def test_the_30_s_of_a_standby_begin_anew_after_a_break(pause):
 
 
 @pytest.mark.parametrize(("rows", "revision"), [([], NEW), ([worker("a1")], PROVEN)])
-def test_a_standby_does_not_step_into_an_update(rows, revision):
+def test_standby_does_not_intervene_during_an_update(rows, revision):
     scene = standby(*rows, revision=revision, digest="new")
     assert (scene.run(70), scene.said("rolling update to")) == ([], 0)
 
 
-def test_what_a_user_should_act_on_is_a_warning():
+def test_count_or_command_mismatch_is_logged_as_a_warning_but_a_takeover_is_not():
     scene = Scene(1, worker("a1", digest="old"), digest="new", supervisors=[supervisor("z", 1, 2)], free="")
     scene.run()
     counts = "its count of 2 applies instead of 1; add --update to change the count"
@@ -290,7 +290,7 @@ OLD_STANDBY = (
 )
 
 
-def test_an_update_names_a_standby_with_an_old_command_as_soon_as_it_is_proven():
+def test_update_warns_about_a_standby_with_an_old_command_once_the_revision_is_stable():
     others = [supervisor("b", 1, 1, digest="old"), supervisor("c", 1, 1, digest="new")]
     me = supervisor("me", 2, 1, revision=1, digest="new", trial=True)
     scene = Scene(1, new("a1", "starting"), supervisors=[me, *others], revision=NEW, digest="new")
@@ -327,7 +327,7 @@ def test_a_standby_with_an_old_command_is_not_advised_to_undo_the_update(revisio
 
 
 @pytest.mark.parametrize(("standby", "stopped"), [("0.9.0", "c1"), ("0.8.0", "a1")])
-def test_a_new_actor_in_a_long_message_outlasts_an_outdated_one_if_all_supervisors_agree(standby, stopped):
+def test_outdated_actor_is_stopped_before_a_busy_new_actor_if_no_supervisor_predates_0_9(standby, stopped):
     both = [supervisor("me", 1, 2, revision=1, digest="new", version="0.9.0"), supervisor("d", 2, 2, version=standby)]
     scene = Scene(2, new("a1"), worker("c1"), free="b", revision=NEW, digest="new", supervisors=both)
     scene.until("start b")

@@ -36,11 +36,11 @@ def test_the_engine_is_found_behind_variables_and_wrappers(line):
         "vllm bench serve --model m",
     ],
 )
-def test_an_engine_as_an_argument_is_no_command(line):
+def test_command_that_mentions_an_engine_without_serving_is_not_recognized(line):
     assert read(line) is None
 
 
-def test_a_flag_wins_over_an_assignment_and_that_over_the_environment():
+def test_setting_precedence_is_flag_then_inline_assignment_then_environment():
     environ = dict.fromkeys(("LLAMA_ARG_CTX_SIZE", "LLAMA_ARG_PORT", "LLAMA_ARG_N_PARALLEL"), "1")
     command = read("LLAMA_ARG_CTX_SIZE=2 LLAMA_ARG_PORT=2 llama-server -c 3", **environ)
     assert command.settings == {"context": "3", "port": "2", "parallel": "1"}
@@ -54,7 +54,7 @@ def test_a_flag_wins_over_an_assignment_and_that_over_the_environment():
         "OLLAMA_NUM_PARALLEL=2 ollama run m secret --new-flag",
     ],
 )
-def test_the_words_mean_the_same_but_hold_no_secret(line):
+def test_redacted_command_keeps_its_settings_but_contains_no_secrets(line):
     command = read(line)
     again = parse_engine_command(command.words)
     assert (again.settings, again.unread) == (command.settings, ("--new-flag",))

@@ -50,7 +50,7 @@ NODE = NodeCapabilities({"arch": "amd64", "os": "linux", "spot": True, "rack": 7
         ("a,b,", 5, "remove the extra ','"),
     ],
 )  # fmt: skip
-def test_a_foreign_form_is_refused_with_the_right_one(text, column, hint):
+def test_syntax_of_other_schedulers_is_rejected_with_a_hint_to_the_right_syntax(text, column, hint):
     with pytest.raises(RequirementSyntaxError) as refused:
         parse_requirement(text)
     assert refused.value.column == column
@@ -66,7 +66,7 @@ def test_a_foreign_form_is_refused_with_the_right_one(text, column, hint):
         ("spot=True", 'spot in (true, "True")'),
     ],
 )
-def test_a_foreign_form_with_one_meaning_is_understood(text, meaning):
+def test_unambiguous_syntax_of_other_schedulers_is_accepted(text, meaning):
     assert str(parse_requirement(text)) == meaning
 
 
@@ -89,7 +89,7 @@ def test_a_foreign_form_with_one_meaning_is_understood(text, meaning):
         ("zone=1", 'zone is Str on every node that has it; zone=1 asks for Int; write zone="1"'),
     ],
 )
-def test_a_term_that_never_holds_gives_a_warning_with_the_right_one(text, warning):
+def test_impossible_label_value_gets_a_warning_that_suggests_the_right_value(text, warning):
     assert [str(found) for found in review(parse_requirement(text), [NODE])] == [warning]
 
 
@@ -99,7 +99,7 @@ def test_a_selector_knows_the_labels_that_discovery_sets_on_nodes_of_kubernetes(
 
 
 @pytest.mark.parametrize(("key", "theirs", "ours"), [("arch", "x86_64", "amd64"), ("os", "macos", "darwin")])
-def test_the_builder_knows_synonyms_and_still_matches_a_label_that_a_program_has_set(key, theirs, ours):
+def test_builder_matches_both_synonyms_of_an_arch_or_os_value(key, theirs, ours):
     empty = PlacementRequirement()
     for value in (theirs, ours, "other"):
         record, is_same = NodeCapabilities({key: value}), value != "other"

@@ -37,7 +37,7 @@ def test_a_selector_means_what_kubernetes_means_by_it(text, terms):
     assert parse_requirement(str(requirement)) == requirement
 
 
-def test_what_is_negated_holds_where_the_label_is_missing():
+def test_negated_selector_matches_a_node_without_the_label():
     bare, frontend = NodeCapabilities({}), NodeCapabilities({"tier": "frontend"})
     for text in ("tier!=frontend", "tier notin (frontend)", "!tier"):
         assert bare.satisfies(parse_selector(text))
@@ -77,7 +77,7 @@ TOKENS = st.sampled_from([*"ab=!<>(),-. '\"5", "in", "notin", " in (", "==", "tr
 
 
 @given(st.text(max_size=40) | st.lists(TOKENS, max_size=15).map("".join))
-def test_junk_is_a_requirement_or_a_syntax_error_inside_the_text(text):
+def test_arbitrary_selector_text_parses_or_raises_a_syntax_error_with_a_valid_column(text):
     requirement, error = None, None
     try:
         requirement = parse_selector(text)
@@ -102,7 +102,7 @@ def test_junk_is_a_requirement_or_a_syntax_error_inside_the_text(text):
         ("nvidia.com/gpu.count!=2", "amd cpu"),
     ],
 )
-def test_only_nodes_with_its_gpus_have_the_labels_of_nvidia(text, matching):
+def test_nvidia_selector_labels_exist_only_on_nodes_with_nvidia_gpus(text, matching):
     nodes = {"nvidia": (True, 2), "amd": (False, 2), "cpu": (False, 0)}
     records = {name: NodeCapabilities({"gpu_nvidia": has, "gpu_count": count}) for name, (has, count) in nodes.items()}
     assert [name for name, record in records.items() if record.satisfies(parse_selector(text))] == matching.split()
@@ -111,7 +111,7 @@ def test_only_nodes_with_its_gpus_have_the_labels_of_nvidia(text, matching):
 @pytest.mark.parametrize(
     ("text", "matching"), [("rack>5", [7, "7", "07", "10"]), ("rack<7", [5, "5"]), ("rack<1", []), ("rack>9", ["10"])]
 )
-def test_a_bound_holds_for_a_whole_number_also_as_text(text, matching):
+def test_selector_bound_matches_integers_stored_as_int_or_string(text, matching):
     values = [5, 7, "5", "7", "07", "10", "7.5", "v7", "7-a", "top", "", True]
     selector = parse_selector(text)
     assert [value for value in values if NodeCapabilities({"rack": value}).satisfies(selector)] == matching

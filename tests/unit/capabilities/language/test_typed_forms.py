@@ -33,7 +33,7 @@ def holds(text, **labels):
         ("gpu_nvidia=Yes, container=FALSE", "gpu_nvidia=true, container=false"),
     ],
 )
-def test_a_typed_form_is_read_as_meant(typed, meant):
+def test_informal_spacing_units_and_decimal_commas_parse_like_the_canonical_form(typed, meant):
     assert parse_requirement(typed) == parse_requirement(meant)
 
 
@@ -52,32 +52,32 @@ def test_a_form_with_two_meanings_is_refused_with_the_cause(typed, cause):
 
 
 @pytest.mark.parametrize("mb", [1024, 1280, 15_360, 24_564, 81_559, 102_399, 128_700, 143_771, 1_031_000, 2_063_000])
-def test_an_amount_from_a_table_finds_its_node(mb):
+def test_rounded_memory_size_as_displayed_matches_the_node_with_that_size(mb):
     shown = format_mebibytes(mb)
     for operator in (">=", "=", "<=", ">", "!=", "<"):
         assert holds(f"ram_mb{operator}{shown}", ram_mb=mb) is (operator in (">=", "=", "<="))
     assert not holds(f"ram_mb>={shown}", ram_mb=mb * 89 // 100)
 
 
-def test_other_units_are_exact():
+def test_size_in_gib_is_compared_without_rounding_tolerance():
     assert not holds("gpu_vram_mb>=24GiB", gpu_vram_mb=24_564)
 
 
 @pytest.mark.parametrize("stored", [COMPOSED, DECOMPOSED])
 @pytest.mark.parametrize("asked", [COMPOSED, DECOMPOSED])
-def test_both_unicode_forms_are_one_word(stored, asked):
+def test_composed_and_decomposed_unicode_values_match_each_other(stored, asked):
     assert holds(f'city={asked}, city in ("{asked}"), city={asked[:-2]}*', city=stored)
     assert NodeCapabilities({"city": stored}).satisfies(PlacementRequirement().equals("city", asked))
 
 
 @pytest.mark.parametrize("stored", [False, "False"])
-def test_a_capital_false_finds_the_bool_and_the_text(stored):
+def test_capitalized_false_matches_both_the_boolean_and_the_string(stored):
     assert holds("spot=False", spot=stored)
     assert not holds("spot!=False", spot=stored)
 
 
 @pytest.mark.parametrize("stored", ["False", "no", "false  # since May"])
-def test_a_text_that_sounds_false_gives_a_warning(stored):
+def test_truth_test_on_a_string_label_such_as_no_warns_that_it_counts_as_true(stored):
     (warning,) = review(parse_requirement("spot"), [NodeCapabilities({"spot": stored})])
     assert "counts as true" in warning.text
 
@@ -107,6 +107,6 @@ def test_a_huge_text_is_refused_near_its_beginning(parse, start, piece):
     assert refused.value.column < 4 * MAX_TOKENS
 
 
-def test_the_largest_requirement_is_within_the_limit_of_words():
+def test_requirement_with_the_maximum_number_of_terms_still_parses():
     text = ", ".join(f"not runtime(r{number}, actor=a, role=b)" for number in range(MAX_WEIGHT))
     assert len(parse_requirement(text).constraints) == MAX_WEIGHT

@@ -34,7 +34,7 @@ LABEL = re.compile(
 
 
 @pytest.mark.parametrize("form", ["nfd", "k8s-labels"])
-def test_every_line_is_a_label_that_kubernetes_takes(form):
+def test_kubernetes_exports_contain_only_valid_label_lines(form):
     exported = export_record(RECORD, form)
     lines = [line for line in exported.text.splitlines() if not line.startswith("#")]
     assert all(LABEL.fullmatch(line) for line in lines)
@@ -44,7 +44,7 @@ def test_every_line_is_a_label_that_kubernetes_takes(form):
     assert "arch" not in exported.lossy
 
 
-def test_a_feature_file_is_never_longer_than_is_read():
+def test_nfd_export_drops_labels_to_stay_within_the_file_size_limit():
     many = NodeCapabilities(labels={f"label_{number:04}": "v" * 60 for number in range(2000)})
     exported = export_record(many, "nfd")
     assert len(exported.text.encode()) <= FEATURE_FILE_BYTES
@@ -63,7 +63,7 @@ def test_a_feature_file_is_never_longer_than_is_read():
         ("1.5", "1.5"),
     ],
 )
-def test_values_of_kubernetes(text, value):
+def test_label_values_are_sanitized_and_truncated_for_kubernetes(text, value):
     assert kubernetes_label_value(text) == value
 
 
@@ -77,17 +77,17 @@ def test_values_of_kubernetes(text, value):
         ("a-", "shoal/a"),
     ],
 )
-def test_names_of_kubernetes(key, name):
+def test_label_names_are_sanitized_and_prefixed_for_kubernetes(key, name):
     assert kubernetes_label_name(key) == name
 
 
-def test_ray_takes_one_line_of_pairs():
+def test_ray_export_is_one_line_of_comma_separated_pairs():
     text = export_record(RECORD, "ray-labels").text.strip()
     assert all(LABEL.fullmatch(pair) for pair in text.split(","))
     assert "\n" not in text
 
 
-def test_nomad_takes_strings_in_hcl():
+def test_nomad_export_writes_values_as_hcl_strings_without_interpolation():
     exported = export_record(RECORD, "nomad-meta")
     assert '    shoal_cpu_count = "64"\n' in exported.text
     assert '    shoal_gpu_nvidia = "true"\n' in exported.text
@@ -96,7 +96,7 @@ def test_nomad_takes_strings_in_hcl():
     assert "note" in exported.lossy
 
 
-def test_slurm_gets_its_own_fields():
+def test_slurm_export_is_one_node_line_with_cpus_memory_and_gres():
     text = export_record(RECORD, "slurm").text
     assert text.startswith("NodeName=node7 CPUs=64 Sockets=2 CoresPerSocket=16 ThreadsPerCore=2 RealMemory=515000 ")
     assert " Gres=gpu:a100-sxm4-80gb:8 " in text
@@ -105,7 +105,7 @@ def test_slurm_gets_its_own_fields():
     assert len(text.splitlines()) == 1
 
 
-def test_htcondor_gets_typed_attributes():
+def test_htcondor_export_writes_typed_and_escaped_attributes():
     lines = export_record(RECORD, "htcondor").text.splitlines()
     assert "Shoal_cpu_count = 64" in lines
     assert "Shoal_gpu_nvidia = true" in lines
@@ -115,7 +115,7 @@ def test_htcondor_gets_typed_attributes():
     assert (twice.text, twice.lossy) == ("Shoal_A = 1\n", ("a",))
 
 
-def test_prometheus_text():
+def test_prometheus_export_writes_labels_devices_and_metrics_as_valid_samples():
     text = export_record(RECORD, "prometheus", {"ram_available_mb": 5, "battery": False, "power_source": "ac"}).text
     assert 'shoal_capability{label="gpu_nvidia"} 1\n' in text
     assert 'shoal_capability_info{label="arch",value="amd64"} 1\n' in text
@@ -128,36 +128,36 @@ def test_prometheus_text():
 
 
 @pytest.mark.parametrize("form", sorted(FORMS))
-def test_an_empty_record_exports(form):
+def test_empty_record_exports_losslessly_in_every_format(form):
     assert export_record(NodeCapabilities(), form).lossy == ()
 
 
-def test_an_unknown_form_is_refused():
+def test_unknown_export_format_raises_key_error():
     with pytest.raises(KeyError):
         export_record(RECORD, "xml")
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_devices_are_told_of_or_told_to_be_left_out(form):
+def test_export_either_includes_devices_or_reports_them_as_lost(form):
     exported = export_record(RECORD, form)
     assert ("devices" in exported.lossy) is ("a100-sxm4-80gb" not in exported.text)
     assert "devices" not in export_record(NodeCapabilities(labels={"arch": "amd64"}), form).lossy
 
 
 @pytest.mark.parametrize("form", ["nfd", "k8s-labels", "ray-labels", "nomad-meta"])
-def test_of_two_keys_that_become_one_the_second_is_told(form):
+def test_keys_that_collide_after_sanitizing_are_reported_as_lost(form):
     exported = export_record(NodeCapabilities(labels={"a_": 1, "a__": 2, "x.y": 1, "x_y": 2}), form)
     assert "a__" in exported.lossy or "x_y" in exported.lossy
 
 
-def test_slurm_adds_up_gpus_that_differ_only_in_their_node():
+def test_slurm_export_sums_gpus_that_differ_only_in_numa_node():
     groups = tuple(DeviceGroup(kind="gpu", vendor="nvidia", model="a100", count=4, numa=numa) for numa in (0, 1))
     assert (
         " Gres=gpu:a100:8 " in export_record(NodeCapabilities(labels={"arch": "amd64"}, devices=groups), "slurm").text
     )
 
 
-def test_ray_reports_the_empty_label_that_it_leaves_out():
+def test_ray_export_omits_an_empty_label_and_reports_it_as_lost():
     exported = export_record(NodeCapabilities(labels={"arch": "amd64", "note": ""}), "ray-labels")
     assert (exported.text, exported.lossy) == ("shoal/arch=amd64\n", ("note",))
 
@@ -173,6 +173,6 @@ def test_ray_reports_the_empty_label_that_it_leaves_out():
         ("NVIDIA A100", ["a100", "a10"], "gpu:2"),
     ],
 )
-def test_slurm_gets_types_that_autodetect_matches_or_none(name, models, gres):
+def test_slurm_gres_type_matches_slurm_autodetect_or_is_omitted(name, models, gres):
     record = NodeCapabilities({"gpu_name": name}, [DeviceGroup(kind="gpu", model=model) for model in models])
     assert f" Gres={gres} " in export_record(record, "slurm").text

@@ -24,14 +24,14 @@ def test_the_given_mapping_is_copied():
     assert record.get("a") == 1
 
 
-def test_get_and_set():
+def test_set_returns_a_changed_copy_and_leaves_the_original_record_unchanged():
     record = NodeCapabilities({"a": 1})
     changed = record.set("b", "x")
     assert (record.get("b"), record.get("b", 7), changed.get("b")) == (None, 7, "x")
     assert changed.set("a", False).get("a") is False
 
 
-def test_custom_labels():
+def test_with_labels_returns_a_copy_in_which_custom_labels_override_detected_labels():
     detected = NodeCapabilities({"arch": "amd64", "ram_mb": 4096}, [T4])
     merged = detected.with_labels({"region": "us-east", "ram_mb": 2048, "spot": True})
     assert dict(merged.labels) == {"arch": "amd64", "ram_mb": 2048, "region": "us-east", "spot": True}
@@ -48,7 +48,7 @@ def test_illegal_labels_are_refused(labels):
         NodeCapabilities(labels)
 
 
-def test_equality_and_hash_look_at_types():
+def test_records_with_values_1_true_and_string_1_are_unequal():
     one, true, text = (NodeCapabilities({"a": value}) for value in (1, True, "1"))
     assert one != true
     assert one != text
@@ -58,7 +58,7 @@ def test_equality_and_hash_look_at_types():
     assert len({one, true, text, NodeCapabilities({"a": 1})}) == 3
 
 
-def test_digest_is_of_the_content():
+def test_digest_depends_on_labels_and_devices_but_not_on_label_order():
     record = NodeCapabilities({"b": 1, "a": "x"}, [T4])
     assert len(record.digest) == 8
     assert record.digest == NodeCapabilities({"a": "x", "b": 1}, [T4]).digest
@@ -76,7 +76,7 @@ def test_too_many_different_devices_are_refused():
         NodeCapabilities(devices=[DeviceGroup(kind="gpu", vram_mb=size) for size in range(MAX_GROUPS + 1)])
 
 
-def test_facts_of_a_newer_version_are_kept_apart():
+def test_unknown_label_codes_from_a_newer_version_are_validated_and_preserved():
     record = NodeCapabilities({"a": 1}, unlisted=[(60000, "x"), (50000, True)])
     assert record.unlisted == ((50000, True), (60000, "x"))
     assert record.set("a", 2).unlisted == record.unlisted

@@ -39,19 +39,19 @@ def pack(*parts):
     return msgpack.packb(list(parts))
 
 
-def test_a_typical_gpu_server_is_small():
+def test_record_of_a_typical_gpu_server_encodes_to_at_most_440_bytes():
     assert len(GPU_SERVER.labels) >= 60
     assert len(GPU_SERVER.to_wire()) <= 440
 
 
-def test_round_trip():
+def test_record_round_trips_through_the_wire_format():
     for record in (NodeCapabilities(), GPU_SERVER, GPU_SERVER.set("x/y.z", -(2**63)).set("e", "").set("t", True)):
         data = record.to_wire()
         assert NodeCapabilities.from_wire(data) == record
         assert NodeCapabilities.from_wire(data).to_wire() == data
 
 
-def test_every_well_known_label_takes_its_code():
+def test_well_known_labels_are_encoded_as_compact_numeric_codes():
     values = {Kind.BOOL: True, Kind.INT: 1, Kind.STR: "s"}
     record = NodeCapabilities({label.name: values[label.kind] for label in LABELS.values()})
     data = record.to_wire()
@@ -59,7 +59,7 @@ def test_every_well_known_label_takes_its_code():
     assert len(data) < 4 * len(LABELS) + 20
 
 
-def test_the_bytes_are_those_that_other_versions_read():
+def test_wire_encoding_matches_the_pinned_msgpack_layout():
     record = NodeCapabilities(
         {"arch": "arm64", "gpu_nvidia": False, "zone": "b", "spot": True, "cuda": 1204},
         [DeviceGroup(kind="gpu", vendor="nvidia", model="t4", vram_mb=15360, count=2)],
@@ -69,7 +69,7 @@ def test_the_bytes_are_those_that_other_versions_read():
     ]  # fmt: skip
 
 
-def test_what_a_newer_version_sends_is_kept_and_sent_on():
+def test_unknown_codes_from_a_newer_version_survive_decoding_and_re_encoding():
     data = pack(1, [0xF000], [0xF001], ["a", 1, 0xF002, "x"], [[77, 88, "m", 1, 2, 3, 4, True, False]])
     record = NodeCapabilities.from_wire(data)
     assert record.unlisted == ((0xF000, True), (0xF001, False), (0xF002, "x"))
@@ -86,7 +86,7 @@ def test_additions_of_a_newer_version_are_skipped():
     assert record == NodeCapabilities.from_wire(pack(1, [], [], ["a", 1], [group[:10]]))
 
 
-def test_memory_that_is_not_the_devices_own_travels_after_the_older_fields():
+def test_shared_gpu_memory_round_trips_without_changing_the_encoding_of_older_records():
     shared = NodeCapabilities(devices=[DeviceGroup(kind="gpu", unified=True, memory_mb=114304)])
     assert NodeCapabilities.from_wire(shared.to_wire()) == shared
     older = NodeCapabilities.from_wire(pack(1, [], [], [], [[0, 0, "t4", 15360, 705, 1, None, None, False]]))
@@ -94,7 +94,7 @@ def test_memory_that_is_not_the_devices_own_travels_after_the_older_fields():
     assert older.to_wire() == pack(1, [], [], [], [[0, 0, "t4", 15360, 705, 1, None, None, False]])
 
 
-def test_a_name_that_became_well_known_is_read_from_an_older_version():
+def test_well_known_label_sent_by_name_instead_of_code_is_decoded():
     assert NodeCapabilities.from_wire(pack(1, [], [], ["arch", "arm64"], [])).get("arch") == "arm64"
 
 
@@ -150,7 +150,7 @@ def test_a_name_that_became_well_known_is_read_from_an_older_version():
         b"\x00" * (MAX_RECORD_BYTES + 1),
     ],
 )
-def test_anything_else_is_one_typed_error(data):
+def test_malformed_wire_data_raises_record_error_with_a_short_message(data):
     with pytest.raises(RecordError) as refused:
         NodeCapabilities.from_wire(data)
     assert len(str(refused.value)) < 400
@@ -176,7 +176,7 @@ REQUIREMENT = parse_requirement(
 )
 
 
-def test_requirements_travel_as_plain_lists():
+def test_requirements_are_encoded_as_plain_lists():
     plain = REQUIREMENT.to_wire()
     assert plain[:2] == [["is_true", "a"], ["is_false", "b"]]
     assert PlacementRequirement.from_wire(plain) == REQUIREMENT
@@ -199,12 +199,12 @@ def test_requirements_travel_as_plain_lists():
         [[{}, "a"]],
     ],
 )  # fmt: skip
-def test_any_other_value_is_one_typed_error(value):
+def test_malformed_wire_requirement_raises_requirement_error(value):
     with pytest.raises(RequirementError):
         PlacementRequirement.from_wire(value)
 
 
-def test_nesting_is_bounded():
+def test_deeply_nested_wire_requirement_is_rejected():
     deep = ["is_true", "a"]
     for _ in range(5000):
         deep = ["any_of", [deep]]

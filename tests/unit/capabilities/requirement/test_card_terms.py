@@ -18,7 +18,7 @@ from shoal.capabilities.values.speeds import NodeGpu
         ("(gpu[]*2 | a)", "(gpu[!mig]*2 | a, gpu[!mig])"),
     ],
 )
-def test_a_condition_goes_into_each_gpu_term_and_asks_for_no_further_card(text, narrowed):
+def test_with_gpu_condition_narrows_each_gpu_term_or_adds_one_if_none_exists(text, narrowed):
     assert gpu_constraints.with_gpu_condition(parse_requirement(text), IsFalse("mig")) == parse_requirement(narrowed)
 
 
@@ -63,7 +63,7 @@ def test_the_refusal_names_the_compute_capability():
         ("gpu_room=b12", False, False),
     ],
 )
-def test_a_term_can_be_about_gpus_without_needing_one(text, is_gpu_requirement, needs_gpu):
+def test_requirement_that_mentions_gpus_does_not_always_need_a_gpu(text, is_gpu_requirement, needs_gpu):
     requirement = parse_requirement(text)
     assert gpu_constraints.has_gpu_requirement(requirement) is is_gpu_requirement
     assert gpu_constraints.needs_gpu(*requirement.constraints) is needs_gpu
@@ -88,5 +88,5 @@ def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device
 @pytest.mark.parametrize(
     ("text", "chooses"), [("node.name=a*", True), ("gpu_nvidia", True), ("node.name!=a", False), ("rack=a", False)]
 )
-def test_a_user_chooses_the_hardware_by_naming_nodes_or_asking_for_gpus(text, chooses):
+def test_only_node_name_matches_and_gpu_terms_count_as_selecting_hardware(text, chooses):
     assert gpu_constraints.selects_nodes_or_gpus(parse_requirement(text)) is chooses

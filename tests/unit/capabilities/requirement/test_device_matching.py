@@ -33,7 +33,7 @@ def failures(terms):
         "(gpu[] | npu[], fast), (gpu[]*7 | slow)",
     ],
 )
-def test_terms_fit_if_the_devices_can_be_shared_out_in_any_way(text):
+def test_device_terms_are_satisfied_if_any_assignment_of_devices_fits(text):
     requirement = parse_requirement(text)
     assert (NODE.satisfies(requirement), requirement.check(NODE)) == (True, ())
 
@@ -61,13 +61,13 @@ def test_a_term_fails_if_the_earlier_ones_leave_too_few_devices(text, expected):
     assert (NODE.satisfies(requirement), failures(requirement.check(NODE))) == (False, expected)
 
 
-def test_each_alternative_is_explained_with_the_devices_that_are_left():
+def test_failed_alternative_reports_the_device_count_left_by_earlier_terms():
     (choice,) = parse_requirement("gpu[]*5, (gpu[]*3 | slow)").check(NODE)
     assert list(map(failures, choice.alternatives)) == [[(0, "device_count", 2)], [(0, "missing", None)]]
 
 
 @pytest.mark.parametrize(("limit", "fits"), [(3, True), (2, False)])
-def test_a_search_that_takes_too_many_steps_promises_nothing(monkeypatch, limit, fits):
+def test_device_matching_reports_no_match_when_it_exceeds_the_step_limit(monkeypatch, limit, fits):
     monkeypatch.setattr(device_matching, "MAX_TESTS", limit)
     assert NODE.satisfies(parse_requirement("gpu[same(model)]*4")) is fits  # tries all GPUs, the A100s, the L4s
 

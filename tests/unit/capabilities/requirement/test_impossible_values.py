@@ -26,7 +26,7 @@ FORMS = {"{}={}": True, "{} in ({})": True, "{}!={}": False, "{} notin ({})": Fa
         ("node.address", "fd00::/64", "write a pattern"),
     ],
 )
-def test_each_check_covers_each_operator(form, key, value, right):
+def test_impossible_value_gets_a_warning_with_every_operator(form, key, value, right):
     (warning,) = review(parse_requirement(form.format(key, value)), [NODE])
     assert right in str(warning)
 
@@ -45,7 +45,7 @@ def test_each_check_covers_each_operator(form, key, value, right):
         ("hostname", '"gpu-*"', "gpu-1", "desk"),
     ],
 )
-def test_the_suggestion_selects_or_excludes_what_was_meant(form, selects, key, value, meant, other):
+def test_suggested_correction_selects_or_excludes_the_intended_value(form, selects, key, value, meant, other):
     (warning,) = review(parse_requirement(form.format(key, value)), [NODE])
     suggested = parse_requirement(warning.nearest)
     assert [NODE.beside({key: each}).satisfies(suggested) for each in (meant, other)] == [selects, not selects]
@@ -53,7 +53,7 @@ def test_the_suggestion_selects_or_excludes_what_was_meant(form, selects, key, v
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_value_that_some_nodes_have_in_another_type_is_named(form):
+def test_warning_is_given_when_some_nodes_store_the_value_as_another_type(form):
     (warning,) = review(
         parse_requirement(form.format("rack", 5)), [NODE, *(NodeCapabilities({"rack": each}) for each in "56")]
     )
@@ -61,7 +61,7 @@ def test_a_value_that_some_nodes_have_in_another_type_is_named(form):
 
 
 @pytest.mark.parametrize(("form", "selects"), FORMS.items())
-def test_selectors_get_hints_that_work(form, selects):
+def test_impossible_value_in_a_kubernetes_selector_gets_a_working_suggestion(form, selects):
     (warning,) = review(parse_selector(form.format("kubernetes.io/arch", "aarch64")), [NODE])
     assert warning.nearest == "arm64"
     for product, is_the_card in {"Tesla-T4": True, "Tesla-T4-SHARED": True, "NVIDIA-A10": False}.items():
@@ -69,7 +69,7 @@ def test_selectors_get_hints_that_work(form, selects):
         assert NODE.satisfies(parse_requirement(warning.nearest)) is (selects == is_the_card)
 
 
-def test_sound_exclusions_are_quiet():
+def test_valid_exclusions_get_no_warning():
     text = 'arch not in (aarch64, arm64), node.address not in (10.0.0.7:7931, "[fd00::7]:7931", 10.1.*), rack!=6'
     assert review(parse_requirement(text), [NODE]) == ()
     assert review(parse_selector("rack notin (4,6),rack>2"), [NODE]) == ()

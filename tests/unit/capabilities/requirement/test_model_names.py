@@ -22,7 +22,7 @@ MODELS = ("tesla-p40", "geforce-rtx-3090", "My Card")
         ('model="Tesla P4"', []),
     ],
 )
-def test_a_name_selects_its_card(where, selected):
+def test_gpu_model_term_matches_driver_names_and_globs(where, selected):
     (term,) = parse_requirement(f"gpu[{where}]").constraints
     assert [model for model in MODELS if group_matches_term(term, DeviceGroup(kind="gpu", model=model))] == selected
 
@@ -39,7 +39,7 @@ def test_a_name_selects_its_card(where, selected):
         ('gpu[model="NVIDIA GeForce RTX 4090"]', []),  # this name matches
     ],
 )
-def test_a_common_name_gets_a_hint(text, hints):
+def test_colloquial_gpu_name_gets_a_hint_with_the_exact_model_name(text, hints):
     cards = [DeviceGroup(kind="gpu", model=model) for model in ("a100-sxm4-80gb", "geforce-rtx-4090")]
     node = NodeCapabilities({"gpu_name": "NVIDIA GeForce RTX 4090"}, devices=cards)
     assert [warning.nearest for warning in review(parse_requirement(text), [node])] == hints

@@ -19,6 +19,6 @@ def test_a_pattern_matches_the_same_texts_as_in_a_shell(pattern):
     ("pattern", "hints"),
     [("gpu-*", ("gpu-", "gpu-", True)), ("a?rack*", ("a", "rack", False)), ("abc", ("abc", "abc", False))],
 )
-def test_a_pattern_tells_an_index_what_every_match_contains(pattern, hints):
+def test_glob_exposes_its_prefix_and_required_literal_for_index_lookups(pattern, hints):
     term = Glob("a", pattern)
     assert (term.prefix, term.literal, term.is_prefix) == hints

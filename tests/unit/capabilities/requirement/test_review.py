@@ -71,6 +71,6 @@ def test_an_unknown_fact_about_nodes_lists_the_known_ones():
     assert "the facts about nodes are node." in warning
 
 
-def test_the_state_of_an_engine_is_no_label():
+def test_requirement_on_engine_state_warns_that_it_is_not_a_label():
     for key in ENGINES:
         assert warnings(key) == [f"{key} is a changing measurement, not a label, so a requirement cannot use it"]

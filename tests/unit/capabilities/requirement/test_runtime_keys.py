@@ -15,7 +15,7 @@ from shoal.capabilities.requirement.runtime_keys import RuntimeKey, parse_runtim
         ("runtime(ray, role=w, role=w)", "runtime/ray/role/w"),
     ],
 )
-def test_a_runtime_is_a_key_that_is_written_and_read_back(text, key):
+def test_runtime_term_round_trips_through_its_key(text, key):
     requirement = parse_requirement(text)
     assert (requirement.node_keys, requirement.label_keys) == ({key}, set())
     assert str(requirement) == parse_runtime_key(key).text
@@ -23,7 +23,7 @@ def test_a_runtime_is_a_key_that_is_written_and_read_back(text, key):
     assert str(parse_runtime_key(key)) == key
 
 
-def test_it_stands_in_alternatives_and_is_negated():
+def test_runtime_term_can_be_negated_and_used_in_alternatives():
     requirement = parse_requirement("gpu_nvidia, (runtime(ray) | !runtime(dask, role=worker))")
     assert requirement.node_keys == {"runtime/ray", "runtime/dask/role/worker"}
     assert parse_requirement(str(requirement)) == requirement
@@ -47,20 +47,20 @@ def test_mistakes_are_reported_with_their_place(text, says):
 
 
 @pytest.mark.parametrize("key", ["runtime", "runtime/", "runtime/a/b", "runtime/a/what/b", "rack", "runtime/a/actor/"])
-def test_other_keys_ask_for_no_runtime(key):
+def test_parse_runtime_key_returns_none_for_malformed_or_unrelated_keys(key):
     assert parse_runtime_key(key) is None
 
 
-def test_names_are_sorted():
+def test_runtime_key_lists_actors_before_roles():
     assert str(RuntimeKey("a", ("x",), ("y",))) == "runtime/a/actor/x/role/y"
 
 
-def test_an_answer_writes_a_runtime_as_the_question_did():
+def test_runtime_terms_are_printed_as_they_were_written():
     asked = "!runtime(dask), runtime(ray, actor=A, actor=B, role=worker)"
     assert str(parse_requirement(asked)) == asked
 
 
 @pytest.mark.parametrize("text", ["runtime=ray", "has(runtime)", "runtime"])
-def test_a_runtime_that_is_asked_for_as_a_label_gets_the_right_form(text):
+def test_runtime_used_as_a_label_gets_a_hint_to_the_runtime_syntax(text):
     (warning,) = review(parse_requirement(text), [NodeCapabilities({"arch": "amd64"})])
     assert str(warning) == "no known node has runtime; did you mean runtime(NAME)?"

@@ -123,7 +123,7 @@ FACTS = {
         (AnyOf([[Equals("text", "web")], [IsTrue("yes"), MinInt("many", 9000)]]), "alternatives"),
     ],
 )
-def test_each_term_tells_whether_it_holds_and_why_not(term, kind):
+def test_fault_returns_none_for_a_match_and_otherwise_the_kind_of_failure(term, kind):
     assert term.fault(FACTS) == kind
 
 
@@ -148,7 +148,7 @@ def test_is_false_is_the_exact_negation_of_is_true():
         ("٣.٤", None),
     ],
 )
-def test_versions(text, numbers):
+def test_version_numbers_extracts_the_leading_numbers_without_trailing_zeros(text, numbers):
     assert version_numbers(text) == numbers
 
 
@@ -168,7 +168,7 @@ def test_versions(text, numbers):
         ["5.15.0", "5.15.0-preempt", "5.15.0.1"],
     ],
 )
-def test_versions_rise_as_people_expect(rising):
+def test_version_key_orders_pre_releases_before_releases(rising):
     keys = [version_key(text) for text in rising]
     assert all(low < high for low, high in itertools.pairwise(keys))
 
@@ -192,13 +192,13 @@ def test_versions_that_differ_in_writing_only_are_equal():
         ("6.18.44.1", True, True, False, False),
     ],
 )
-def test_a_flavour_of_a_version_is_that_version(text, least, above, most, below):
+def test_version_with_a_build_suffix_compares_equal_to_the_plain_version(text, least, above, most, below):
     facts = {"kernel": text}
     bounds = [bound("kernel", "6.18.44") for bound in (MinVersion, AboveVersion, MaxVersion, BelowVersion)]
     assert [bound.fault(facts) is None for bound in bounds] == [least, above, most, below]
 
 
-def test_a_kernel_is_at_least_and_at_most_what_it_prints_as():
+def test_kernel_version_satisfies_min_and_max_bounds_equal_to_itself():
     for kernel in [
         "4.18.0-372.9.1.el8.x86_64",
         "6.1.0-13-amd64",
@@ -220,19 +220,19 @@ def test_a_kernel_is_at_least_and_at_most_what_it_prints_as():
         ("[a]*+", ["[a]+", "[a]x+"], ["a+"]),
     ],
 )
-def test_patterns(pattern, matching, others):
+def test_glob_matches_the_whole_value_case_sensitively(pattern, matching, others):
     assert all(Glob("a", pattern).fault({"a": text}) is None for text in matching)
     assert all(Glob("a", pattern).fault({"a": text}) is FailKind.VALUE for text in others)
 
 
-def test_no_pattern_takes_long():
+def test_glob_with_100_wildcards_fails_within_a_second():
     term = Glob("a", "*a" * 100 + "b")
     start = time.perf_counter()
     assert term.fault({"a": "a" * 256}) is FailKind.VALUE
     assert time.perf_counter() - start < 1
 
 
-def test_devices_are_not_negated():
+def test_negating_a_device_term_is_rejected_with_a_hint():
     with pytest.raises(RequirementError, match="gpu_count=0"):
         negate_terms([Devices("gpu")])
     with pytest.raises(RequirementError, match="comparison"):
@@ -246,7 +246,7 @@ def test_terms_that_differ_in_type_only_are_not_equal():
     assert len({Equals("a", 1), Equals("a", True), Equals("a", 1)}) == 2
 
 
-def test_repeated_values_stand_once():
+def test_one_of_removes_duplicate_values():
     assert OneOf("a", ["x", "y", "x", 1, True]).values == ("x", "y", 1, True)
 
 
@@ -292,7 +292,7 @@ def test_illegal_structure_is_refused(make, message):
         make()
 
 
-def test_alternatives_nest_only_so_deep():
+def test_alternatives_nested_more_than_8_levels_are_rejected():
     term = IsTrue("a")
     for _ in range(MAX_DEPTH):
         term = AnyOf([[term]])
@@ -300,7 +300,7 @@ def test_alternatives_nest_only_so_deep():
         AnyOf([[term]])
 
 
-def test_weight_and_device_terms_count_what_is_inside():
+def test_term_counts_include_nested_terms_and_values():
     gpu = Devices("gpu", 2, [MinInt("vram_mb", 1), OneOf("numa", [0, 1])])
     term = AnyOf([[gpu, IsTrue("a")], [AnyOf([[gpu]])]])
     assert count_nested_terms_and_values(gpu) == 5
@@ -308,5 +308,5 @@ def test_weight_and_device_terms_count_what_is_inside():
     assert [count_device_terms(one) for one in (gpu, term, IsTrue("a"))] == [1, 2, 0]
 
 
-def test_kinds_are_plain_text_for_json():
+def test_fail_kind_formats_as_its_plain_string_value():
     assert f"{FailKind.DEVICE_COUNT}" == "device_count"

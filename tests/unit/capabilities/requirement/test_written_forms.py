@@ -73,7 +73,7 @@ def test_the_repr_shows_only_what_was_asked_for():
     )
 
 
-def test_a_value_is_written_in_the_form_of_its_label():
+def test_cuda_and_compute_values_are_formatted_as_dotted_versions():
     assert (format_value("cuda", 1204), format_value("compute", 809, in_device=True)) == ("12.4", "8.9")
 
 
@@ -91,7 +91,7 @@ def test_a_name_that_no_key_can_hold_is_refused(name):
         _ = ModelTerm(name).key
 
 
-def test_for_older_parsers_only_model_terms_become_plain_keys():
+def test_model_terms_as_keys_rewrites_model_terms_but_not_runtime_terms():
     requirement = parse_requirement("model(qwen3:8b), runtime(ray)")
     assert model_terms_as_keys(str(requirement), requirement.node_keys) == "runtime/-model/qwen3//8b, runtime(ray)"
 

@@ -18,7 +18,7 @@ from shoal.capabilities.values.amounts import coerce_label_value, parse_size_mb,
         ("cuda", 1204, 1204),
     ],
 )
-def test_a_label_is_found_by_the_text_that_set_it(key, written, value):
+def test_label_set_with_a_unit_matches_a_requirement_with_the_same_text(key, written, value):
     """`shoal labels set ram_mb=64GiB` once stored a text, so the node satisfied no requirement for memory."""
     assert coerce_label_value(key, written, key) == value
     node = NodeCapabilities({key: coerce_label_value(key, written, key)})
@@ -27,12 +27,12 @@ def test_a_label_is_found_by_the_text_that_set_it(key, written, value):
 
 @pytest.mark.parametrize("value", ["64GiB", "12.4", "007", True, ""])
 @pytest.mark.parametrize("key", ["rack", "hostname", "tool_cache_mb", "accelerator_memory_mb", "cpu_feature_mb"])
-def test_other_labels_stay_as_they_are(key, value):
+def test_labels_without_a_numeric_form_are_not_coerced(key, value):
     assert coerce_label_value(key, value, key) is value
 
 
 @pytest.mark.parametrize("value", ["none", "7", "10.0.0.1", "", True])
-def test_a_label_of_ones_own_may_hold_any_text_but_a_wrong_amount(value):
+def test_custom_size_label_keeps_values_that_do_not_look_like_sizes(value):
     assert coerce_label_value("scratch_mb", value, "scratch_mb") is value
 
 
@@ -46,7 +46,7 @@ def test_a_label_of_ones_own_may_hold_any_text_but_a_wrong_amount(value):
         ("cuda", "12.4.1", "write cuda>=12.4"),
     ],
 )
-def test_a_text_that_is_no_number_of_its_label_is_refused(key, value, hint):
+def test_invalid_value_of_a_numeric_label_is_rejected_with_a_hint(key, value, hint):
     with pytest.raises(ValueRefused) as refused:
         coerce_label_value(key, value, "labels." + key)
     assert (refused.value.path, refused.value.got) == ("labels." + key, value)
@@ -75,7 +75,7 @@ def test_thousandths_are_exact(given, milli):
     assert parse_thousandths(given) == milli
 
 
-def test_n_shares_of_one_nth_are_at_most_one_and_a_floats_error_costs_nothing():
+def test_parse_thousandths_rounds_down_but_tolerates_floating_point_error():
     assert all(1000 - n < n * parse_thousandths(1 / n) <= 1000 for n in range(1, 1001))
     assert [parse_thousandths(sum_) for sum_ in (1 - 0.9, 0.1 + 0.2, sum([0.1] * 10), sum([0.1] * 20))] == [
         100,
@@ -88,7 +88,7 @@ def test_n_shares_of_one_nth_are_at_most_one_and_a_floats_error_costs_nothing():
 @pytest.mark.parametrize(
     "given", [True, None, -1, -0.5, float("nan"), float("inf"), 1e300, 10**30, "", "2G", "1,500", "0.5m", "1..2", 1e-4]
 )
-def test_what_is_no_amount_is_refused(given):
+def test_parse_thousandths_rejects_invalid_amounts(given):
     with pytest.raises(ValueRefused, match="cpus: expected"):
         parse_thousandths(given, "cpus")
 
@@ -96,5 +96,5 @@ def test_what_is_no_amount_is_refused(given):
 @pytest.mark.parametrize(
     ("given", "mb"), [(512, 512), ("8g", 8192), ("8 GiB", 8192), ("24gb", 22888), ("1,5Gi", 1536), ("1,048,576", 2**20)]
 )
-def test_memory_is_read_as_meant(given, mb):
+def test_parse_size_mb_accepts_units_and_comma_separators(given, mb):
     assert parse_size_mb(given) == mb

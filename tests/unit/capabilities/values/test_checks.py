@@ -12,7 +12,7 @@ from shoal.capabilities.values.errors import ValueRefused
         (map_of(text(), flag, max_items=None, min_items=1), {"a": True}, "minProperties"),
     ],
 )
-def test_a_lower_bound_holds_without_an_upper_one(check, enough, bound):
+def test_min_items_is_enforced_when_there_is_no_max_items(check, enough, bound):
     assert check(enough, "value") == enough
     with pytest.raises(ValueRefused, match="1 or more"):
         check(type(enough)(), "value")
@@ -25,11 +25,11 @@ def test_a_wrong_size_is_reported_in_bytes(check, value):
         check(value, "value")
 
 
-def test_a_time_may_be_a_float_without_a_fraction():
+def test_whole_number_accepts_a_float_without_a_fraction():
     assert [repr(whole_number(1, 99)(value)) for value in (60, 60.0)] == ["60", "60"]
 
 
 @pytest.mark.parametrize("value", [1.5, 0.0, 1e300, float("inf"), float("nan"), True, "60"])
-def test_any_other_time_is_refused(value):
+def test_whole_number_rejects_fractions_non_numbers_and_out_of_range_values(value):
     with pytest.raises(ValueRefused, match="a whole number from 1 to 99"):
         whole_number(1, 99)(value)

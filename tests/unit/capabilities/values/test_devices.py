@@ -28,12 +28,12 @@ def numa_box(*counts):
         {"kind": "gpu", "count": 65536},
     ],
 )  # fmt: skip
-def test_fields_are_typed(fields):
+def test_device_group_rejects_invalid_field_values(fields):
     with pytest.raises(ValueRefused):
         DeviceGroup(**fields)
 
 
-def test_equal_devices_are_one_group_in_an_order_of_their_own():
+def test_group_devices_merges_equal_devices_regardless_of_input_order():
     unknown = DeviceGroup(kind="gpu")
     npu = DeviceGroup(kind="npu")
     groups = group_devices([A100, npu, T4, unknown, A100])
@@ -74,13 +74,13 @@ def test_devices_are_not_shared_between_terms(text, expected):
     assert (requirement.check(MIXED) == ()) is expected
 
 
-def test_a_16_gb_card_is_smaller_than_16_gib():
+def test_gpu_with_15_gib_satisfies_16_gb_but_not_16_gib():
     # The card has 15 GiB, which is slightly more than 16 * 10^9 bytes.
     assert matches("gpu[vram_mb>=16GB]*3")
     assert not matches("gpu[vram_mb>=16GiB]*3")
 
 
-def test_contract_example():
+def test_vram_terms_match_only_if_enough_distinct_gpus_are_large_enough():
     assert matches("gpu[vram_mb>=24GB]*2")
     assert not matches("gpu[vram_mb>=24GB]*3")
     assert matches("gpu[vram_mb>=80GB], gpu[vram_mb>=16GB]*2")
@@ -100,11 +100,11 @@ def test_contract_example():
         ("gpu[]*5, gpu[same(numa)]*4", False),
     ],
 )
-def test_same_takes_all_devices_of_a_term_from_one_class(text, expected):
+def test_same_numa_term_needs_all_its_gpus_on_one_numa_node(text, expected):
     assert matches(text, numa_box(4, 4)) is expected
 
 
-def test_alternatives_choose_so_that_everything_fits():
+def test_matching_picks_the_alternative_that_leaves_devices_for_the_other_terms():
     # With the first alternative, no A100 would remain for the last term.
     assert matches("(gpu[vram_mb>=80GB]*2 | gpu[model=t4]), gpu[vram_mb>=80GB]*2")
     assert not matches("(gpu[vram_mb>=80GB]*2 | gpu[model=t4]*2), gpu[vram_mb>=80GB]*2")
@@ -121,7 +121,7 @@ def failing(text, record=MIXED):
     ]
 
 
-def test_what_is_short_is_told_with_what_can_be_had():
+def test_failing_device_term_reports_the_wanted_and_the_available_count():
     assert failing("gpu[vram_mb>=24GB]*3") == [(0, "gpu", 3, 2, "device_count")]
     assert failing("gpu[model=h100]*2") == [(0, "gpu", 2, 0, "device_count")]
     assert failing("npu[]*2") == [(0, "npu", 2, None, "missing")]
@@ -134,7 +134,7 @@ def test_what_is_short_is_told_with_what_can_be_had():
     assert failing("gpu[]*65535") == [(0, "gpu", 65535, 3, "device_count")]
 
 
-def test_alternatives_tell_what_fails_in_each():
+def test_failing_alternatives_report_the_failing_terms_of_each_branch():
     found = parse_requirement("gpu[]*2, (gpu[]*2 | npu[] | region=us)").check(MIXED)
     assert [one.kind.value for one in found] == ["alternatives"]
     inside = found[0].alternatives
@@ -145,7 +145,7 @@ def test_alternatives_tell_what_fails_in_each():
     ]
 
 
-def test_the_search_is_bounded_and_never_promises_too_much():
+def test_hard_device_matching_problem_terminates_without_a_false_match():
     # Every class of devices satisfies every term, but only one at a time. The fields differ, so no symmetry helps.
     fields = ["numa", "model", "vram_mb", "compute"] * 2
     text = ", ".join(f"gpu[same({field})]*3" for field in fields)

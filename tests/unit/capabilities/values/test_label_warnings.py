@@ -14,5 +14,5 @@ def test_a_unit_that_cannot_be_converted_gets_a_warning(label):
 @pytest.mark.parametrize(
     "label", ["uplink_gbps=1000Mb/s", "price=0.45/h", "cost=2eur", "price=free", "latency=12ms", "rack=7a"]
 )
-def test_a_unit_that_is_converted_or_suits_its_key_gets_none(label):
+def test_label_with_a_convertible_or_suitable_unit_gets_no_warning(label):
     assert label_warning(*label.split("=")) == ""

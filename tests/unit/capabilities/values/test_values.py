@@ -40,7 +40,7 @@ def test_a_legal_value_is_returned_as_it_is(value):
         Colour.RED,
     ],
 )
-def test_anything_else_is_refused_with_its_place(value):
+def test_invalid_label_value_is_rejected_with_its_path(value):
     with pytest.raises(ValueRefused) as refused:
         check_value(value, "labels.x")
     assert refused.value.path == "labels.x"
@@ -48,17 +48,17 @@ def test_anything_else_is_refused_with_its_place(value):
 
 
 @pytest.mark.parametrize("key", ["a", "A", "cpu_count", "feature.node/x-y.Z", "a" * KEY_CHARACTERS])
-def test_keys(key):
+def test_check_key_returns_a_valid_key_unchanged(key):
     assert check_key(key) == key
 
 
 @pytest.mark.parametrize("key", ["", "1a", "_a", "a b", "a=b", "ä", "a\n", "a" * (KEY_CHARACTERS + 1), 5, None, True])
-def test_what_is_no_key(key):
+def test_check_key_rejects_invalid_keys(key):
     with pytest.raises(CapabilityError):
         check_key(key)
 
 
-def test_true_and_one_and_its_text_are_three_values():
+def test_true_1_and_string_1_are_three_distinct_values():
     values = [True, 1, "1"]
     assert [[same_type_and_value(left, right) for left in values] for right in values] == [
         [True, False, False],
@@ -69,12 +69,12 @@ def test_true_and_one_and_its_text_are_three_values():
     assert [kind_of(value) for value in values] == [Kind.BOOL, Kind.INT, Kind.STR]
 
 
-def test_a_refused_value_is_shown_short():
+def test_short_repr_truncates_long_strings_and_lists():
     assert len(short_repr("x" * 10**6)) < 100
     assert len(short_repr(list(range(10**4)))) < 100
 
 
-def test_any_value_can_be_shown():
+def test_short_repr_handles_deep_nesting_and_huge_integers():
     deep = []
     for _ in range(5000):
         deep = [deep]

@@ -42,7 +42,7 @@ def serving(answer, family=socket.AF_INET, path=None, pause=0.0, stays=False):
 GOOD = b'HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{"version": "0.5.7"}'
 
 
-def test_over_tcp():
+def test_get_over_tcp_returns_status_and_json():
     with serving(GOOD) as ((host, port), asked):
         answer = get(f"http://{host}:{port}/api/version")
     assert (answer.status, answer.json, answer.local) == (200, {"version": "0.5.7"}, True)
@@ -56,12 +56,12 @@ def test_over_tcp():
         b"Transfer-Encoding: chunked\r\n\r\n4\r\n[1, \r\n5\r\n2, 3]\r\n0\r\n\r\n",
     ],
 )
-def test_an_answer_ends_where_it_says(framed):
+def test_response_ends_at_content_length_or_last_chunk_while_the_connection_stays_open(framed):
     with serving(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n" + framed, stays=True) as ((host, port), _):
         assert get(f"http://{host}:{port}/", seconds=30).json == [1, 2, 3]
 
 
-def test_an_answer_that_is_cut_off_is_none():
+def test_truncated_response_raises_oserror():
     with (
         serving(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{}") as ((host, port), _),
         pytest.raises(OSError, match="not HTTP"),
@@ -69,7 +69,7 @@ def test_an_answer_that_is_cut_off_is_none():
         get(f"http://{host}:{port}/")
 
 
-def test_over_a_unix_socket(tmp_path):
+def test_get_over_a_unix_socket_returns_json(tmp_path):
     path = str(tmp_path / "s")
     with serving(GOOD, socket.AF_UNIX, path) as (_, asked):
         assert get(f"unix:{path}:/version").json == {"version": "0.5.7"}
@@ -77,24 +77,24 @@ def test_over_a_unix_socket(tmp_path):
 
 
 @pytest.mark.parametrize("answer", [b"", b"junk", b"SSH-2.0-x\r\n", b"HTTP/1.1 2x0 OK\r\n\r\n", b"\xff" * 100])
-def test_what_is_no_http_is_an_error(answer):
+def test_non_http_response_raises_oserror(answer):
     with serving(answer) as ((host, port), _), pytest.raises(OSError, match="not HTTP"):
         get(f"http://{host}:{port}/")
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff\xfe", b"[" * 100_000])
-def test_a_body_that_is_no_json_is_none(body):
+def test_invalid_json_body_yields_the_status_with_json_none(body):
     with serving(b"HTTP/1.1 500 Oops\r\n\r\n" + body) as ((host, port), _):
         answer = get(f"http://{host}:{port}/")
     assert (answer.status, answer.json) == (500, None)
 
 
-def test_a_server_that_drips_is_too_slow():
+def test_slowly_trickling_response_raises_timeout_error():
     with serving(GOOD, pause=0.4) as ((host, port), _), pytest.raises(TimeoutError):
         get(f"http://{host}:{port}/", seconds=0.2)
 
 
-def test_a_server_that_says_too_much():
+def test_oversized_response_raises_oserror():
     with (
         serving(b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 3_000_000) as ((host, port), _),
         pytest.raises(OSError, match="larger than the limit"),
@@ -102,7 +102,7 @@ def test_a_server_that_says_too_much():
         get(f"http://{host}:{port}/", seconds=5)
 
 
-def test_nobody_listens():
+def test_closed_port_raises_connection_refused():
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -111,13 +111,13 @@ def test_nobody_listens():
 
 
 @pytest.mark.parametrize("user", ["\xe9", "a\x00b"])
-def test_what_is_no_url(user):
+def test_url_with_invalid_characters_is_rejected_before_sending_the_request(user):
     with serving(GOOD) as ((host, port), asked), pytest.raises(ValueError, match="not a URL"):
         get(f"http://{user}@{host}:{port}/")
     assert b"GET" not in b"".join(asked)
 
 
 @pytest.mark.parametrize("url", ["http://gpu.lan:80/", "http://\xe9/", "http://127.0.0.1.5/"])
-def test_names_are_not_looked_up(url):
+def test_host_name_other_than_localhost_is_rejected_without_dns_lookup(url):
     with pytest.raises(OSError, match="expected localhost or an IP address"):
         get(url)

@@ -22,22 +22,22 @@ def python(code, **limits):
     return run((sys.executable, "-c", code), **limits)
 
 
-def test_output_and_status():
+def test_run_returns_exit_code_stdout_and_stderr():
     answer = python("import sys; print('out'); print('err', file=sys.stderr); sys.exit(3)")
     assert (answer.code, answer.output, answer.errors) == (3, "out\n", "err\n")
 
 
-def test_no_input_no_shell_and_a_plain_environment(monkeypatch):
+def test_program_runs_with_empty_stdin_a_clean_environment_and_no_shell_expansion(monkeypatch):
     monkeypatch.setenv("SECRET", "x")
     answer = run(("/bin/sh", "-c", 'cat; echo "$SECRET;$LC_ALL"; pwd', "$(touch /tmp/never)"))
     assert answer.output == ";C\n/\n"
 
 
-def test_bytes_that_are_no_text():
+def test_invalid_utf_8_output_is_decoded_with_replacement_characters():
     assert python("import os; os.write(1, b'\\xff\\x00a')").output == "\ufffd\0a"
 
 
-def test_too_slow_is_killed_with_its_children():
+def test_slow_program_with_a_child_raises_timeout_error_promptly():
     started = time.monotonic()
     code = (
         "import subprocess, sys; print(subprocess.Popen(['sleep', '60']).pid, flush=True); import time; time.sleep(60)"
@@ -48,7 +48,7 @@ def test_too_slow_is_killed_with_its_children():
 
 
 @pytest.mark.parametrize("output", ["", ">/dev/null 2>&1"])
-def test_a_child_that_is_left_behind_keeps_no_output_and_is_ended(output):
+def test_leftover_background_child_is_killed_without_delaying_the_result(output):
     started = time.monotonic()
     answer = run(("/bin/sh", "-c", f"sleep 60 {output} & echo $!; exit 3"), seconds=5)
     assert time.monotonic() - started < 3
@@ -61,7 +61,7 @@ def test_a_child_that_is_left_behind_keeps_no_output_and_is_ended(output):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="who holds a pipe is found in /proc")
 @pytest.mark.parametrize("work", ["sleep 60", "while :; do echo y=2; sleep 0.05; done", "sleep 0.4; yes"])
-def test_a_child_in_a_session_of_its_own_that_keeps_the_output_is_ended(work):
+def test_setsid_child_that_holds_stdout_open_is_killed(work):
     started = time.monotonic()
     answer = run(("/bin/sh", "-c", f"setsid sh -c 'echo $$; {work}' & sleep 0.2; echo x=1"), seconds=5)
     assert time.monotonic() - started < 3
@@ -74,19 +74,19 @@ def test_a_child_in_a_session_of_its_own_that_keeps_the_output_is_ended(work):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="who holds a pipe is found in /proc")
-def test_a_service_that_a_program_starts_lives_on():
+def test_detached_daemon_with_redirected_output_survives_the_program():
     answer = run(("/bin/sh", "-c", "setsid sleep 60 >/dev/null 2>&1 & echo $!; sleep 0.2"), seconds=5)
     service = int(answer.output)
     assert _runs(service)
     os.kill(service, signal.SIGKILL)
 
 
-def test_a_child_that_floods_the_output_is_ended_too():
+def test_output_flood_from_a_child_after_the_program_exits_is_ignored():
     answer = run(("/bin/sh", "-c", "echo x=1; (sleep 0.1; yes) & exit 0"), seconds=5)
     assert answer.output == "x=1\n"
 
 
-def test_a_program_that_closes_its_output_and_stays_is_too_slow():
+def test_program_that_closes_its_output_but_keeps_running_times_out():
     with pytest.raises(TimeoutError):
         run(("/bin/sh", "-c", "exec >&- 2>&-; sleep 60"), seconds=0.3)
 
@@ -99,12 +99,12 @@ def _runs(pid):
         return False
 
 
-def test_too_much_output_is_refused():
+def test_output_over_the_limit_raises_oserror():
     with pytest.raises(OSError, match="more than 1000 bytes"):
         python("print('x' * 100000)", limit=1000)
 
 
-def test_a_program_that_is_not_there():
+def test_missing_program_raises_file_not_found():
     with pytest.raises(FileNotFoundError):
         run(("/no/such/program",))
 
@@ -119,19 +119,19 @@ def test_a_program_that_is_not_there():
         ("#!/no/shell\n", 0o755, errno.ENOENT),
     ],
 )
-def test_a_file_that_cannot_be_executed(tmp_path, text, mode, number):
+def test_file_that_cannot_be_executed_raises_oserror_with_the_cause(tmp_path, text, mode, number):
     (path := tmp_path / "hook").write_text(text)
     path.chmod(mode)
     with pytest.raises(OSError, match=os.strerror(number)):
         run((str(path),))
 
 
-def test_a_command_that_the_program_misses_is_the_programs_failure():
+def test_missing_command_inside_a_script_returns_exit_code_127():
     assert run(("/bin/sh", "-c", "no-such-command")).code == 127
 
 
 @pytest.mark.parametrize("name", ["TERM", "USR1", "ALRM"])
-def test_a_program_may_signal_its_own_group(name):
+def test_exit_status_is_correct_when_a_program_signals_its_own_process_group(name):
     assert run(("/bin/sh", "-c", f"trap '' {name}; kill -{name} 0; exit 4")).code == 4
     assert run(("/bin/sh", "-c", "kill -KILL 0")).code == -signal.SIGKILL
 

@@ -94,7 +94,7 @@ REAPERS = {
 
 
 @pytest.mark.parametrize("reaper", REAPERS)
-def test_a_host_that_reaps_all_children_hides_no_status(reaper):
+def test_exit_code_is_reported_even_if_the_host_process_reaps_all_children(reaper):
     body = """
         def reap(*_):
             try:
@@ -114,7 +114,7 @@ def test_a_host_that_reaps_all_children_hides_no_status(reaper):
 
 @pytest.mark.parametrize("reaper", ["ignores", "C code"])
 @pytest.mark.parametrize("wrapper", ["", "timeout 600"], ids=["plain", "in a new group"])
-def test_a_host_that_reaps_all_children_keeps_no_child_of_a_program(reaper, wrapper, tmp_path):
+def test_children_of_a_program_are_killed_even_if_the_host_process_reaps_all_children(reaper, wrapper, tmp_path):
     """Each child holds the FIFO open, so reading the FIFO ends only when all children have ended."""
     body = """
         exec(sys.argv[1])
@@ -147,7 +147,7 @@ def test_a_service_in_a_group_of_its_own_outlives_the_program(reaper, tmp_path):
     assert host(body, reaper, str(tmp_path)) == "alive\n"
 
 
-def test_the_shell_of_a_program_does_not_wait_for_a_forked_child():
+def test_wrapper_shell_exits_although_a_fork_of_the_host_process_is_still_running():
     """A host that daemonizes during a detection never closes the program."""
     body = """
         from shoal.capabilities.probes.access.running_programs import ProgramInShell

@@ -29,11 +29,11 @@ from shoal.capabilities.probes.access.timed_calls import TimedCall, run_in_threa
         ("0-65535", set(range(65536))), ("٣", None),
     ],
 )  # fmt: skip
-def test_members(text, found):
+def test_parse_range_list_expands_ranges_and_returns_none_for_invalid_text(text, found):
     assert parse_range_list(text) == (frozenset(found) if found is not None else None)
 
 
-def test_lines_past_the_limit_cost_no_string_each():
+def test_first_lines_allocates_no_strings_for_lines_past_the_limit():
     text = "ab\n" * 100_000
     tracemalloc.start()
     try:
@@ -52,16 +52,16 @@ def test_only_a_newline_ends_a_line():
     ("text", "number"),
     [("5\n", 5), ("-5", -5), (" +7 ", 7), ("", None), ("1_000", None), ("٣", None), ("1" * 21, None), ("0x10", None)],
 )
-def test_integer(text, number):
+def test_parse_int_accepts_only_plain_ascii_decimal_integers(text, number):
     assert parse_int(text) == number
 
 
-def test_natural_order():
+def test_natural_sort_key_orders_cpu9_before_cpu10():
     assert sorted(["cpu10", "cpu9", "cpu1", "node"], key=natural_sort_key) == ["cpu1", "cpu9", "cpu10", "node"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="POSIX files")
-def test_the_machines_files(tmp_path):
+def test_system_reader_reads_files_links_and_fifos_but_rejects_oversized_files(tmp_path):
     reader = SystemReader()
     (tmp_path / "a").write_bytes(b"x\xff\n")
     (tmp_path / "l").symlink_to("a")
@@ -78,7 +78,7 @@ def test_the_machines_files(tmp_path):
     assert failed.value.errno == errno.EFBIG
 
 
-def test_a_cached_reader_asks_once():
+def test_cached_reader_reads_each_path_once_even_if_the_read_fails():
     asked = []
 
     class Once:
@@ -107,7 +107,7 @@ def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
     assert alive() is None
 
 
-def test_absence_is_no_warning_and_failure_is_one(pretend):
+def test_missing_file_gives_no_warning_but_a_read_error_gives_one_warning(pretend):
     machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
     probe = ProbeRun("test", machine.reader, machine.facades)
     assert [probe.read_text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
@@ -121,13 +121,13 @@ def test_absence_is_no_warning_and_failure_is_one(pretend):
     assert len(probe.warnings) == 2
 
 
-def test_a_path_that_no_system_takes_is_a_warning():
+def test_path_with_a_nul_byte_gives_a_warning():
     probe = ProbeRun("test", SystemReader(), system_facades())
     assert probe.read_text("/a\0b") is None
     assert len(probe.warnings) == 1
 
 
-def test_warnings_are_bounded_and_labels_checked():
+def test_findings_cap_the_number_of_warnings_and_drop_invalid_label_values():
     findings = Findings("test")
     for number in range(100):
         findings.warn("x", number)
@@ -140,14 +140,14 @@ def test_warnings_are_bounded_and_labels_checked():
     assert other.labels == {"key": "a b"}
 
 
-def test_works_run_side_by_side():
+def test_run_in_threads_runs_calls_concurrently():
     started = time.monotonic()
     outcomes = run_in_threads({f"side {number}": TimedCall(lambda: time.sleep(0.1), 5) for number in range(8)})
     assert time.monotonic() - started < 0.6
     assert all(outcome.problem is None for outcome in outcomes.values())
 
 
-def test_a_work_that_fails_tells_its_errno():
+def test_run_in_threads_reports_the_errno_of_a_failing_call():
     def fail():
         raise OSError(errno.EACCES, "x")
 

@@ -48,7 +48,7 @@ def test_eight_equal_gpus_are_one_group(pretend):
     assert (found.vitals["gpu_vram_free_mb"], found.vitals["gpu_vram_free_total_mb"]) == (80896, 8 * 80896)
 
 
-def test_the_node_of_a_gpu_comes_from_the_bus(pretend):
+def test_numa_node_of_a_gpu_is_read_from_its_pci_device(pretend):
     given = gpus(
         2, **{"nvmlDeviceGetPciInfo(0)": {"busId": "00000000:07:00.0"}, "nvmlDeviceGetPciInfo(1)": {"busId": {}}}
     )
@@ -56,12 +56,12 @@ def test_the_node_of_a_gpu_comes_from_the_bus(pretend):
     assert sorted(str(group.numa) for group in detect(machine.reader, machine.facades).record.devices) == ["1", "None"]
 
 
-def test_a_bus_id_that_is_not_utf_8_costs_no_gpu(pretend):
+def test_gpu_with_a_non_utf_8_bus_id_is_still_counted(pretend):
     machine = pretend(gpus(2, **{"nvmlDeviceGetPciInfo(0)": pynvml.nvmlPciInfo_t(busId=b"\xff:07:00.0")}))
     assert detect(machine.reader, machine.facades).record.labels["gpu_count"] == 2
 
 
-def test_single_gpus_are_told_apart_by_their_uuid(pretend):
+def test_each_gpu_gets_its_uuid_from_nvml_or_none(pretend):
     machine = pretend(gpus(3, **{"nvmlDeviceGetUUID(0)": "GPU-a", "nvmlDeviceGetUUID(2)": "GPU-c"}))
     assert [gpu.uuid for gpu in detect(machine.reader, machine.facades).gpus] == ["GPU-a", None, "GPU-c"]
 
@@ -70,7 +70,7 @@ def test_single_gpus_are_told_apart_by_their_uuid(pretend):
     "call", ["nvmlDeviceGetHandleByIndex(1)", "nvmlDeviceGetName(1)", "nvmlDeviceGetMemoryInfo(1)"]
 )
 @pytest.mark.parametrize("code", [15, 16])
-def test_a_lost_gpu_does_not_count_and_hides_no_other(detected, call, code):
+def test_lost_gpu_is_counted_as_failed_while_other_gpus_stay_usable(detected, call, code):
     facts = detected(gpus(3, **{call: {"nvml_error": code}}))
     assert (facts["gpu_count"], facts["gpu_failed_count"], facts["gpu_physical_count"]) == (2, 1, 3)
     assert facts["gpu_vram_total_mb"] == 2 * 81920
@@ -91,7 +91,7 @@ def test_a_gpu_that_answers_nothing_but_unknown_errors_has_failed(detected):
     assert (facts["gpu_count"], facts["gpu_failed_count"]) == (1, 1)
 
 
-def test_one_unknown_attribute_is_only_that(detected):
+def test_single_unknown_nvml_error_drops_only_the_affected_attribute(detected):
     facts = detected(
         gpus(2, **{"nvmlDeviceGetName(0)": {"nvml_error": 999}, "nvmlDeviceGetMemoryInfo(1)": {"nvml_error": 999}})
     )
@@ -109,12 +109,12 @@ def test_a_gpu_without_permission_is_not_counted_and_not_reported_as_failed(dete
 
 
 @pytest.mark.parametrize("code", [3, 4, 6, 9, 13, 15, 18, 28, 999])
-def test_a_library_that_refuses_says_why(detected, code):
+def test_nvml_init_error_is_reported_in_the_gpu_error_label(detected, code):
     facts = detected({"nvml:nvmlInit": {"nvml_error": code}})
     assert (facts["gpu_nvidia"], facts["gpu_count"], facts["gpu_error"]) == (False, 0, f"nvml:{code}")
 
 
-def test_a_card_without_a_library_gets_a_reason_unless_a_guest_has_it(detected):
+def test_gpu_without_nvml_sets_gpu_error_unless_it_is_bound_to_vfio(detected):
     assert detected(pci("0000:01:00.0", "0x10de", driver="nvidia"))["gpu_error"] == "nvml:12"
     guest = detected(pci("0000:01:00.0", "0x10de", driver="vfio-pci"))
     assert "gpu_error" not in guest
@@ -122,13 +122,13 @@ def test_a_card_without_a_library_gets_a_reason_unless_a_guest_has_it(detected):
 
 
 @pytest.mark.parametrize("name", ["NVIDIA GB10", "Orin (nvgpu)", "NVIDIA Thor", "Xavier"])
-def test_a_chip_that_shares_memory_has_no_memory_of_its_own(detected, name):
+def test_unified_memory_chip_reports_shared_memory_and_no_vram(detected, name):
     facts = detected(MEMINFO | gpus(1, name, **{"nvmlDeviceGetMemoryInfo(0)": {"nvml_error": 3}}))
     assert (facts["gpu_memory_unified"], facts["gpu_integrated"], facts["gpu_shared_memory_mb"]) == (True, True, 128000)
     assert "gpu_vram_mb" not in facts
 
 
-def test_grace_and_blackwell_servers_have_their_own(detected):
+def test_gb200_reports_dedicated_vram_instead_of_unified_memory(detected):
     facts = detected(gpus(4, "NVIDIA GB200", 186 * GIB))
     assert (facts["gpu_memory_unified"], facts["gpu_vram_mb"]) == (False, 186 * 1024)
 
@@ -142,7 +142,7 @@ def test_grace_and_blackwell_servers_have_their_own(detected):
         ({"/etc/nv_tegra_release": "# R32 (release), REVISION: 7.1\n"}, None),
     ],
 )
-def test_a_jetson_without_nvml(detected, given, compute):
+def test_jetson_without_nvml_is_detected_from_the_device_tree(detected, given, compute):
     facts = detected(MEMINFO | given)
     assert (facts["gpu_nvidia"], facts["gpu_count"], facts["gpu_memory_unified"]) == (True, 1, True)
     assert facts["gpu_shared_memory_mb"] == 128000
@@ -150,18 +150,18 @@ def test_a_jetson_without_nvml(detected, given, compute):
     assert "gpu_vram_mb" not in facts
 
 
-def test_mig_without_instances_has_nothing_to_use(detected):
+def test_mig_mode_without_instances_counts_zero_usable_gpus(detected):
     facts = detected(gpus(1, **{"nvmlDeviceGetMigMode(0)": [1, 1]}))
     assert (facts["gpu_count"], facts["gpu_physical_count"], facts["gpu_mig"]) == (0, 1, True)
     assert facts["gpu_nvidia"] is False
 
 
-def test_mig_that_is_only_pending_is_off(detected):
+def test_gpu_with_pending_mig_mode_counts_as_a_whole_gpu(detected):
     facts = detected(gpus(1, **{"nvmlDeviceGetMigMode(0)": [0, 1]}))
     assert (facts["gpu_count"], facts["gpu_mig"], facts["gpu_vram_mb"]) == (1, False, 81920)
 
 
-def test_mig_beside_a_whole_gpu(pretend):
+def test_mig_instance_and_whole_gpu_are_counted_as_two_different_devices(pretend):
     given = gpus(
         2,
         **{
@@ -183,7 +183,7 @@ def test_mig_beside_a_whole_gpu(pretend):
 
 
 @pytest.mark.parametrize("garbage", [None, -1, 10**6, "8", [8], {"x": 1}, True, {"raises": "KeyError"}])
-def test_a_count_that_is_none(detected, garbage):
+def test_invalid_device_count_from_nvml_counts_as_zero_gpus(detected, garbage):
     facts = detected(gpus(1) | {"nvml:nvmlDeviceGetCount": garbage})
     assert (facts["gpu_nvidia"], facts["gpu_count"]) == (False, 0)
 
@@ -198,13 +198,13 @@ def test_a_count_that_is_none(detected, garbage):
         ({"total": GIB, "free": 2 * GIB}, 1024),
     ],
 )
-def test_memory_that_cannot_be_believed(detected, memory, vram):
+def test_implausible_memory_values_from_nvml_are_omitted(detected, memory, vram):
     facts = detected(gpus(1, **{"nvmlDeviceGetMemoryInfo(0)": memory}))
     assert facts.get("gpu_vram_mb") == vram
     assert "gpu_vram_free_mb" not in facts
 
 
-def test_only_the_new_memory_structure(detected):
+def test_vram_is_read_when_only_the_v2_memory_call_works(detected):
     calls = {
         "nvmlDeviceGetMemoryInfo(0)": {"nvml_error": 13},
         "nvmlDeviceGetMemoryInfo(0,version=nvmlMemory_v2)": {"total": GIB, "free": GIB, "reserved": 0, "used": 0},
@@ -225,17 +225,17 @@ INSTANCES = ["MIG-12345678-aaaa", "MIG-GPU-1a2b/1/0"]
         ("0,1,", 2), (",0", 0), ("1,GPU-f", 2), ("0x1", 0), ("99999999999999999999", 0),
     ],
 )  # fmt: skip
-def test_visible_devices(variable, visible):
+def test_cuda_visible_devices_values_give_the_expected_device_count(variable, visible):
     assert count_visible_devices(variable, 3, UUIDS, INSTANCES) == visible
 
 
-def test_visible_devices_by_uuid(detected):
+def test_cuda_visible_devices_with_a_uuid_sets_the_visible_gpu_count(detected):
     given = gpus(2, **{"nvmlDeviceGetUUID(0)": "GPU-aa", "nvmlDeviceGetUUID(1)": {"bytes_hex": "4750552d6262"}})
     assert detected(given | {"env:CUDA_VISIBLE_DEVICES": "GPU-bb"})["gpu_visible_count"] == 1
     assert "gpu_visible_count" not in detected(given)
 
 
-def test_the_real_facade_tells_what_the_binding_raises(monkeypatch):
+def test_pynvml_exceptions_are_converted_to_nvml_fault_codes(monkeypatch):
     import sys
     import types
 
@@ -267,7 +267,7 @@ def test_the_real_facade_tells_what_the_binding_raises(monkeypatch):
         facade.call("garbled", 0)
 
 
-def test_no_library_is_told_without_the_binding(monkeypatch):
+def test_missing_nvml_library_raises_a_not_installed_fault(monkeypatch):
     import ctypes
 
     from shoal.capabilities.probes.access.nvml import NvmlFault, SystemNvml
@@ -282,7 +282,7 @@ def test_no_library_is_told_without_the_binding(monkeypatch):
     assert "not installed" in str(fault.value)
 
 
-def test_a_gpu_that_nvml_does_not_show_is_missing(pretend):
+def test_gpu_on_the_pci_bus_but_absent_from_nvml_is_reported_missing(pretend):
     bus = {}
     for number in range(4):
         bus |= pci(f"0000:0{number + 1}:00.0", "0x10de", "0x030200", "nvidia")
@@ -295,13 +295,13 @@ def test_a_gpu_that_nvml_does_not_show_is_missing(pretend):
     assert detect(whole.reader, whole.facades).record.get("gpu_missing_count") == 0
 
 
-def test_a_container_that_is_given_some_gpus_misses_none(detected):
+def test_gpus_not_passed_to_a_container_are_not_reported_missing(detected):
     bus = pci("0000:01:00.0", "0x10de", "0x030200", "nvidia") | pci("0000:02:00.0", "0x10de", "0x030200", "nvidia")
     inside = {**gpus(1), **bus, "/run/systemd/container": "docker\n"}
     assert "gpu_missing_count" not in detected(inside)
     assert detected(inside | {"env:NVIDIA_VISIBLE_DEVICES": "all"})["gpu_missing_count"] == 1
 
 
-def test_a_gpu_that_a_guest_has_is_not_missing(detected):
+def test_gpu_bound_to_vfio_is_not_reported_missing(detected):
     bus = pci("0000:01:00.0", "0x10de", "0x030200", "nvidia") | pci("0000:02:00.0", "0x10de", "0x030200", "vfio-pci")
     assert detected({**gpus(1), **bus})["gpu_missing_count"] == 0

@@ -77,7 +77,7 @@ def test_a_child_does_not_inherit_the_librarys_lock(function):
     assert_fork_waits_for(function)
 
 
-def test_a_hung_driver_delays_one_fork_and_forks_wait_again_when_it_has_recovered(monkeypatch):
+def test_hung_nvml_call_delays_only_the_first_fork_until_the_driver_recovers(monkeypatch):
     with busy_in("nvmlInit") as library:
         with monkeypatch.context() as patch:
             patch.setattr(nvml_forks._sessions, "seconds", 0.05)

@@ -47,7 +47,7 @@ APU = pci(
 )  # fmt: skip
 
 
-def test_processor_graphics_beside_a_card_are_listed_but_not_counted(pretend):
+def test_integrated_gpu_next_to_a_discrete_gpu_is_listed_but_not_counted(pretend):
     machine = pretend({**MEMINFO, **NVIDIA, **INTEL})
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("gpu_count"), found.record.get("gpu_vram_mb")) == (1, 24564)
@@ -55,14 +55,14 @@ def test_processor_graphics_beside_a_card_are_listed_but_not_counted(pretend):
     assert {(group.vendor, group.unified) for group in found.record.devices} == {("nvidia", False), ("intel", True)}
 
 
-def test_processor_graphics_alone_are_a_gpu(detected):
+def test_integrated_gpu_is_counted_when_it_is_the_only_gpu(detected):
     facts = detected({**MEMINFO, **INTEL})
     assert (facts["gpu_count"], facts["gpu_nvidia"], facts["gpu_integrated"]) == (1, False, True)
     assert facts["gpu_shared_memory_mb"] == 32000
     assert "gpu_vram_mb" not in facts
 
 
-def test_a_card_of_amd(pretend):
+def test_discrete_amd_gpu_is_detected_with_its_vram_and_numa_node(pretend):
     machine = pretend(CARD)
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("gpu_amd_count"), found.record.get("gpu_vram_mb")) == (1, 24576)
@@ -70,7 +70,7 @@ def test_a_card_of_amd(pretend):
     assert found.record.devices[0].numa == 1
 
 
-def test_the_carve_out_of_a_processor_is_no_video_memory(detected):
+def test_apu_carve_out_is_reported_as_shared_memory_instead_of_vram(detected):
     facts = detected({**MEMINFO, **APU})
     assert (facts["gpu_count"], facts["gpu_memory_unified"], facts["gpu_integrated"]) == (1, True, True)
     assert facts["gpu_shared_memory_mb"] == facts["gpu_memory_mb"] == 14 * 1024 + 512
@@ -79,7 +79,7 @@ def test_the_carve_out_of_a_processor_is_no_video_memory(detected):
     assert detected(missing_addresses)["gpu_memory_unified"] is True
 
 
-def test_a_large_carve_out_counts_as_memory_that_a_job_can_use(pretend):
+def test_large_apu_carve_out_counts_as_usable_gpu_memory(pretend):
     apu = pci(
         "0000:c5:00.0", "0x1002", driver="amdgpu", device="0x1586",
         mem_info_vram_total="103079215104", mem_info_gtt_total="16777216000",
@@ -95,14 +95,14 @@ def test_a_large_carve_out_counts_as_memory_that_a_job_can_use(pretend):
     assert detect(machine.reader, machine.facades).record.get("gpu_shared_memory_mb") == 32000 + 98304
 
 
-def test_memory_that_a_job_can_use_is_that_of_the_smallest_device(pretend):
+def test_gpu_memory_label_is_the_memory_of_the_smallest_gpu(pretend):
     machine = pretend({**MEMINFO, **CARD, **NVIDIA})
     record = detect(machine.reader, machine.facades).record
     assert record.get("gpu_memory_mb") == 24564
     assert record.satisfies(parse_requirement("gpu[memory_mb>=24000MiB]*2"))
 
 
-def test_virtual_functions_are_slices_of_a_device_that_is_counted(detected):
+def test_sriov_virtual_functions_are_not_counted_in_addition_to_their_physical_gpu(detected):
     given = dict(INTEL)
     for function in range(1, 8):
         given |= pci(f"0000:00:02.{function}", "0x8086", driver="i915", device="0xa780")
@@ -126,13 +126,13 @@ def test_a_gpu_on_no_pci_bus_is_counted(detected, driver, count):
     assert detected(MEMINFO | given)["gpu_count"] == count
 
 
-def test_a_card_beside_processor_graphics_of_the_same_maker(detected):
+def test_amd_apu_next_to_a_discrete_amd_gpu_is_left_out_of_gpu_count(detected):
     facts = detected({**CARD, **APU})
     assert (facts["gpu_count"], facts["gpu_amd_count"], facts["gpu_vram_mb"]) == (1, 2, 24576)
 
 
 @pytest.mark.parametrize(("host_gib", "gib"), [(124, 100), (60, 64), (None, 12)])
-def test_an_apu_in_a_small_container_borrows_from_the_host(detected, host_gib, gib):
+def test_apu_memory_in_a_small_container_is_bounded_by_host_memory(detected, host_gib, gib):
     sizes = {"mem_info_vram_total": str(4 * GIB), "mem_info_gtt_total": str(96 * GIB)}
     given = pci("0000:05:00.0", "0x1002", "0x030000", "amdgpu", device="0x1586", **sizes) | node(1, 0x0500)
     given["/proc/meminfo"] = f"MemTotal: {8 << 20} kB\n"
@@ -142,7 +142,7 @@ def test_an_apu_in_a_small_container_borrows_from_the_host(detected, host_gib, g
     assert detected(given)["gpu_memory_mb"] == gib << 10
 
 
-def test_partitions_of_a_card_are_its_devices(pretend):
+def test_each_partition_of_an_amd_gpu_counts_as_a_gpu(pretend):
     given = pci("0000:05:00.0", "0x1002", "0x120000", "amdgpu", device="0x74a1", mem_info_vram_total=str(192 * GIB))
     for number in range(1, 9):
         given |= node(number, 0x0500 | (number - 1) << 28, gfx_target_version=90402)
@@ -152,7 +152,7 @@ def test_partitions_of_a_card_are_its_devices(pretend):
     assert (found.record.get("gpu_count"), found.record.get("gpu_vram_mb")) == (8, 24576)
 
 
-def test_only_the_compute_topology_can_be_read(detected):
+def test_amd_gpu_is_detected_when_only_the_kfd_topology_is_readable(detected):
     given = node(1, 0x0500, gfx_target_version=90402)
     given |= {f"{NODES}/1/mem_banks/0/properties": f"heap_type 2\nsize_in_bytes {16 * GIB}\n"}
     facts = detected(given)
@@ -177,18 +177,18 @@ def test_only_the_compute_topology_can_be_read(detected):
         (pci("0000:6b:00.0", "0x8086", "0x0b4000", "4xxx"), 0, 0),
     ],
 )
-def test_what_is_no_usable_gpu(detected, given, amd, bus):
+def test_pci_display_device_without_a_usable_driver_is_not_counted_as_a_gpu(detected, given, amd, bus):
     facts = detected(given)
     assert (facts["gpu_count"], facts["gpu_amd_count"], facts["gpu_pci_count"]) == (0, amd, bus)
 
 
-def test_cards_of_the_graphics_class_when_the_bus_is_hidden(detected):
+def test_gpu_is_detected_from_sys_class_drm_when_the_pci_bus_is_hidden(detected):
     base = "/sys/class/drm/card0/device"
     facts = detected({f"{base}/vendor": "0x1002\n", f"{base}/mem_info_vram_total": f"{16 * GIB}\n"})
     assert (facts["gpu_count"], facts["gpu_amd_count"], facts["gpu_vram_mb"]) == (1, 1, 16384)
 
 
-def test_an_apple_processor_under_linux(detected):
+def test_apple_gpu_under_asahi_linux_is_detected_with_unified_memory(detected):
     given = {
         "/sys/class/drm/card1/device/driver": {"symlink": "../../../bus/platform/drivers/asahi"},
         "/proc/device-tree/compatible": "apple,j413\0apple,t8112\0apple,arm-platform\0",
@@ -204,11 +204,11 @@ def test_an_apple_processor_under_linux(detected):
         ("AMD Instinct MI300X", "instinct-mi300x"), ("Intel(R) Arc(TM) A770", "arc-a770"), ("NVIDIA", ""),
     ],
 )  # fmt: skip
-def test_slug(name, slug):
+def test_model_slug_lowercases_and_hyphenates_the_name_without_the_vendor(name, slug):
     assert model_slug(name) == slug
 
 
-def test_names_from_the_list_of_pci_ids(detected):
+def test_gpu_name_is_looked_up_in_the_pci_ids_file(detected):
     ids = (
         "# comment\n1001  Kolter\n1002  Advanced Micro Devices, Inc. [AMD/ATI]\n\t744b  Navi 31\n"
         "\t744c  Navi 31 [Radeon RX 7900 XT]\n\t\t1002 0e3b  sub\n1003  ULSI\n\t744d  Other\n"
@@ -220,7 +220,7 @@ def test_names_from_the_list_of_pci_ids(detected):
     assert detected({**CARD, "/usr/share/misc/pci.ids": ids})["gpu_models"] == "radeon-rx-7900-xt"
 
 
-def test_address_forms():
+def test_pci_address_is_normalised_to_lowercase_with_a_four_digit_domain():
     assert normalise_pci_address("00000000:0A:00.0") == "0000:0a:00.0"
     assert normalise_pci_address("0001:0a:00.0") == "0001:0a:00.0"
 
@@ -247,18 +247,18 @@ def test_address_forms():
         (pci("0000:19:00.0", "0x17cb", "0x028000", "ath11k", device="0x1103"), {"accelerator_qualcomm": None}),
     ],
 )
-def test_other_accelerators(detected, given, facts):
+def test_non_gpu_accelerators_such_as_tpus_get_count_labels(detected, given, facts):
     found = detected(given)
     assert {key: found.get(key) for key in facts} == facts
 
 
-def test_the_class_does_not_count_again_what_is_on_the_bus(detected):
+def test_accelerator_in_both_sys_class_accel_and_the_pci_bus_is_counted_once(detected):
     given = pci("0000:00:05.0", "0x1ae0", "0x120000", "google-tpu")
     given |= {"/sys/class/accel/accel0/device/vendor": "0x1ae0\n"}
     assert detected(given)["tpu_count"] == 1
 
 
-def test_a_minor_card_is_counted_and_shown_but_does_not_describe_the_machine():
+def test_much_smaller_gpu_is_counted_but_summary_labels_describe_the_large_gpu():
     small = DetectedGpu(vendor="nvidia", name="NVIDIA GeForce GT 1030", vram_mb=2048, compute=601)
     large = DetectedGpu(vendor="nvidia", name="NVIDIA GeForce RTX 3090", vram_mb=24576, compute=806)
     summarise_gpus(found := Findings("gpus"), [small, large])

@@ -56,7 +56,7 @@ BIG_LITTLE = "".join(
 )
 
 
-def test_s390x_lists_its_processors_on_lines(detected):
+def test_s390x_cpuinfo_gives_cpu_count_model_and_features(detected):
     facts = detected({"/proc/cpuinfo": S390X})
     assert facts["arch"] == "s390x"
     assert facts["cpu_count"] == 2
@@ -76,7 +76,7 @@ def test_riscv_counts_only_extensions_of_all_harts(detected):
     assert with_vectors["cpu_feature_rvv"] is True
 
 
-def test_power_numbers_with_gaps(detected):
+def test_power_cpus_with_non_contiguous_numbers_are_counted_correctly(detected):
     facts = detected({"/proc/cpuinfo": POWER, ONLINE: "0,8\n"})
     assert facts["arch"] == "ppc64le"
     assert facts["cpu_count"] == 2
@@ -85,7 +85,7 @@ def test_power_numbers_with_gaps(detected):
     assert facts["cpu_feature_vsx"] is True
 
 
-def test_arm_cores_of_two_kinds(detected):
+def test_arm_big_little_is_detected_as_performance_and_efficiency_cores(detected):
     capacities = {f"{CPU}/cpu{cpu}/cpu_capacity": "446\n" if cpu < 4 else "1024\n" for cpu in range(8)}
     facts = detected({"/proc/cpuinfo": BIG_LITTLE, ONLINE: "0-7", **capacities})
     assert facts["cpu_model"] == "Cortex-A55 + Cortex-A76"
@@ -95,7 +95,7 @@ def test_arm_cores_of_two_kinds(detected):
     assert "cpu_feature_sve" not in facts
 
 
-def test_an_unknown_arm_core_keeps_its_numbers(detected):
+def test_unknown_arm_core_is_named_by_vendor_and_part_number(detected):
     text = "processor : 0\nCPU implementer : 0xc0\nCPU part : 0xfff\n"
     assert detected({"/proc/cpuinfo": text})["cpu_model"] == "Ampere-0xfff"
 
@@ -117,14 +117,14 @@ def test_intel_hybrid_counts_cores_not_threads(detected):
     assert facts["cpu_smt"] is True
 
 
-def test_an_offline_sibling_is_no_smt(detected):
+def test_smt_is_false_when_sibling_threads_are_offline(detected):
     siblings = {f"{CPU}/cpu{cpu}/topology/thread_siblings_list": f"{cpu},{cpu + 4}\n" for cpu in range(4)}
     facts = detected({ONLINE: "0-3\n", **siblings})
     assert facts["cpu_physical"] == 4
     assert facts["cpu_smt"] is False
 
 
-def test_topology_of_cpuinfo_where_there_are_no_files(detected):
+def test_topology_falls_back_to_cpuinfo_without_sysfs_files(detected):
     text = "".join(
         f"processor\t: {cpu}\nmodel name\t: Intel(R) Xeon(R)   CPU\nphysical id\t: {cpu // 4}\ncore id\t: {cpu % 2}\n\n"
         for cpu in range(8)
@@ -134,12 +134,12 @@ def test_topology_of_cpuinfo_where_there_are_no_files(detected):
     assert facts["cpu_model"] == "Intel(R) Xeon(R) CPU"
 
 
-def test_a_package_of_minus_one_is_no_socket(detected):
+def test_physical_package_id_of_minus_one_gives_no_socket_count(detected):
     facts = detected({ONLINE: "0-1", **{f"{CPU}/cpu{n}/topology/physical_package_id": "-1\n" for n in range(2)}})
     assert "cpu_sockets" not in facts
 
 
-def test_features_are_those_of_all_online_processors(detected):
+def test_cpu_feature_is_reported_only_if_all_processors_have_it(detected):
     flags = ["fpu avx avx2 avx512f", "fpu avx avx2"]
     text = "".join(f"processor\t: {n}\nflags\t\t: {words}\n\n" for n, words in enumerate(flags))
     facts = detected({"/proc/cpuinfo": text})
@@ -147,7 +147,7 @@ def test_features_are_those_of_all_online_processors(detected):
     assert "cpu_feature_avx512" not in facts
 
 
-def test_three_thousand_lines_of_cpuinfo(detected):
+def test_cpuinfo_with_512_processors_is_parsed_completely(detected):
     block = "vendor_id\t: AuthenticAMD\nmodel name\t: AMD EPYC 9754\nflags\t\t: " + "fpu avx " * 40 + "\n"
     text = "".join(f"processor\t: {n}\n{block}physical id\t: {n // 256}\ncore id\t: {n % 128}\n\n" for n in range(512))
     assert len(text.splitlines()) > 3000
@@ -157,7 +157,7 @@ def test_three_thousand_lines_of_cpuinfo(detected):
     assert facts["cpu_model"] == "AMD EPYC 9754"
 
 
-def test_numa_nodes_without_processors_and_with_gaps(detected):
+def test_numa_nodes_without_cpus_are_counted_separately_from_nodes_with_cpus(detected):
     facts = detected({ONLINE: "0-127", f"{NODE}/online": "0,8,252-255\n", f"{NODE}/has_cpu": "0,8\n"})
     assert (facts["numa_nodes"], facts["numa_cpu_nodes"]) == (6, 2)
     by_lists = detected(
@@ -187,13 +187,13 @@ def test_numa_nodes_without_processors_and_with_gaps(detected):
         ({"cpu.max": "junk 5\n"}, 8000),
     ],
 )
-def test_usable_by_the_own_group(detected, files, milli):
+def test_usable_cpu_follows_the_cgroup_limits_of_the_process(detected, files, milli):
     given = {"/proc/self/cgroup": "0::/a/b\n", ONLINE: "0-7\n"}
     given |= {f"/sys/fs/cgroup/a/b/{name}": text for name, text in files.items()}
     assert detected(given)["cpu_usable_milli"] == milli
 
 
-def test_usable_is_the_tightest_of_all_ancestors(detected):
+def test_usable_cpu_is_the_lowest_quota_of_all_ancestor_cgroups(detected):
     given = {
         "/proc/self/cgroup": "0::/kubepods.slice/pod1/c1\n",
         ONLINE: "0-7\n",
@@ -204,7 +204,7 @@ def test_usable_is_the_tightest_of_all_ancestors(detected):
     assert detected(given)["cpu_usable_milli"] == 2000
 
 
-def test_usable_in_version_one(detected):
+def test_usable_and_guaranteed_cpu_are_read_from_cgroup_v1(detected):
     given = {
         "/proc/self/cgroup": "4:cpu,cpuacct:/docker/abc\n3:cpuset:/docker/abc\n",
         "/proc/self/mountinfo": (
@@ -223,7 +223,7 @@ def test_usable_in_version_one(detected):
     assert facts["cpu_guaranteed_milli"] == 500
 
 
-def test_affinity_and_cpuset_are_cut_with_each_other(detected):
+def test_usable_cpu_is_the_intersection_of_affinity_and_cpuset(detected):
     given = {
         "/proc/self/cgroup": "0::/\n",
         "/sys/fs/cgroup/cpuset.cpus.effective": "0-3\n",
@@ -233,7 +233,7 @@ def test_affinity_and_cpuset_are_cut_with_each_other(detected):
     assert detected(given)["cpu_usable_milli"] == 2000
 
 
-def test_affinity_that_cannot_be_asked_for_is_no_limit(detected):
+def test_failing_sched_getaffinity_does_not_limit_usable_cpu(detected):
     assert detected({ONLINE: "0-7\n", "call:os.sched_getaffinity": {"errno": "EPERM"}})["cpu_usable_milli"] == 8000
 
 
@@ -252,7 +252,7 @@ def test_affinity_that_cannot_be_asked_for_is_no_limit(detected):
         ("0::/user.slice\n", "/sys/fs/cgroup/user.slice/cpu.weight", "50\n", None),
     ],
 )
-def test_guaranteed_is_what_an_orchestrator_asked_for(detected, group, file, text, milli):
+def test_guaranteed_cpu_is_derived_from_the_cgroup_weight_set_by_an_orchestrator(detected, group, file, text, milli):
     assert detected({"/proc/self/cgroup": group, file: text}).get("cpu_guaranteed_milli") == milli
 
 
@@ -268,25 +268,25 @@ def test_guaranteed_is_what_an_orchestrator_asked_for(detected, group, file, tex
         ({"cpufreq/policy0/cpuinfo_max_freq": "<unknown>"}, None, None),
     ],
 )
-def test_frequencies(detected, files, base, most):
+def test_base_and_max_frequency_are_read_from_sysfs(detected, files, base, most):
     facts = detected({ONLINE: "0\n", **{f"{CPU}/{name}": text for name, text in files.items()}})
     assert (facts.get("cpu_base_mhz"), facts.get("cpu_max_mhz")) == (base, most)
 
 
-def test_counts_when_sysfs_is_hidden(detected):
+def test_cpu_count_falls_back_when_the_online_list_is_unreadable_or_implausible(detected):
     facts = detected({ONLINE: {"errno": "EACCES"}, "/proc/cpuinfo": "processor : 0\n\nprocessor : 1\n"})
     assert facts["cpu_count"] == 2
     assert detected({ONLINE: "0-99999999\n", "call:os.cpu_count": 3})["cpu_count"] == 3
 
 
-def test_a_default_share_is_a_request_where_the_environment_tells_of_kubernetes(detected):
+def test_default_cpu_shares_count_as_guaranteed_cpu_only_under_kubernetes(detected):
     given = {"/proc/self/cgroup": "2:cpu:/\n", "/sys/fs/cgroup/cpu/cpu.shares": "1024\n"}
     assert "cpu_guaranteed_milli" not in detected(given)
     assert detected(given | {"env:KUBERNETES_SERVICE_HOST": "10.0.0.1"})["cpu_guaranteed_milli"] == 1000
 
 
 @pytest.mark.parametrize("milli", [3, 10, 100, 250, 333, 500, 1000, 1500, 2000, 8000, 64000, 250_000])
-def test_a_guarantee_is_never_above_the_request_whichever_formula_the_runtime_has(detected, milli):
+def test_guaranteed_cpu_never_exceeds_the_request_under_either_weight_formula(detected, milli):
     import math
 
     shares = max(2, milli * 1024 // 1000)
@@ -299,7 +299,7 @@ def test_a_guarantee_is_never_above_the_request_whichever_formula_the_runtime_ha
         assert facts.get("cpu_guaranteed_milli", 0) <= milli
 
 
-def test_s390x_paragraphs_describe_the_processors_that_they_name(detected):
+def test_s390x_topology_blocks_in_cpuinfo_are_matched_by_cpu_number(detected):
     lines = "".join(f"processor {n}: version = FF,  identification = 0133E8,  machine = 3931\n" for n in range(2))
     paragraphs = "".join(
         f"cpu number      : {n}\nphysical id     : 1\ncore id         : {n}\nbook id         : 0\n\n" for n in range(2)
@@ -309,20 +309,20 @@ def test_s390x_paragraphs_describe_the_processors_that_they_name(detected):
     assert facts["cpu_model"] == "IBM z16"
 
 
-def test_features_at_the_end_are_those_of_every_processor(detected):
+def test_trailing_features_line_in_cpuinfo_applies_to_every_processor(detected):
     text = "processor : 0\nBogoMIPS : 1\n\nprocessor : 1\nBogoMIPS : 1\n\nFeatures : neon\nHardware : BCM2835\n"
     facts = detected({"/proc/cpuinfo": text, "call:os.uname": {"machine": "armv7l"}})
     assert (facts["cpu_count"], facts["cpu_feature_neon"]) == (2, True)
 
 
-def test_an_affinity_that_is_no_part_of_the_online_list_counts_by_its_size(detected):
+def test_affinity_with_cpus_outside_the_online_list_limits_usable_cpu_by_its_size(detected):
     given = {ONLINE: "0-3\n", "call:os.sched_getaffinity": [2, 3, 18, 19]}
     assert detected(given)["cpu_usable_milli"] == 4000
     assert detected(given | {"call:os.sched_getaffinity": [0, 18]})["cpu_usable_milli"] == 2000
     assert detected(given | {"call:os.sched_getaffinity": list(range(8, 32))})["cpu_usable_milli"] == 4000
 
 
-def test_clusters_of_a_board_are_no_sockets(detected):
+def test_arm_clusters_on_old_kernels_are_not_counted_as_sockets(detected):
     board = {ONLINE: "0-3\n", "/proc/cpuinfo": BIG_LITTLE}
     for cpu in range(4):
         board[f"{CPU}/cpu{cpu}/topology/physical_package_id"] = f"{cpu // 2}\n"
@@ -334,7 +334,7 @@ def test_clusters_of_a_board_are_no_sockets(detected):
     assert detected(server)["cpu_sockets"] == 2
 
 
-def test_where_the_online_list_is_refused_the_source_with_most_counts(detected):
+def test_cpu_count_uses_the_largest_fallback_when_the_online_list_is_unreadable(detected):
     given = {
         ONLINE: {"errno": "EACCES"},
         "/proc/cpuinfo": "processor : 0\nCPU implementer : 0x41\nCPU part : 0xd05\n",
@@ -356,7 +356,7 @@ def test_where_the_online_list_is_refused_the_source_with_most_counts(detected):
         ("(null)\n", set()),
     ],
 )
-def test_the_sets_of_cpus_are_read_as_the_kernel_writes_them(pretend, text, isolated):
+def test_cpu_sets_returns_the_cpuset_the_affinity_and_the_isolated_cpus(pretend, text, isolated):
     files = {
         "/sys/devices/system/cpu/online": "0-7\n",
         "/proc/self/cgroup": "0::/box\n",

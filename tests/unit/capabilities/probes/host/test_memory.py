@@ -11,13 +11,13 @@ def limits(group, **files):
     return given | {path.replace("|", "/"): text for path, text in files.items()}
 
 
-def test_plain_machine(detected):
+def test_memory_labels_come_from_meminfo_when_there_is_no_cgroup_limit(detected):
     facts = detected({"/proc/meminfo": MEMINFO})
     assert (facts["ram_mb"], facts["ram_limit_mb"], facts["ram_limited"]) == (16000, 16000, False)
     assert (facts["ram_available_mb"], facts["swap_mb"]) == (12000, 2047)
 
 
-def test_a_line_whose_value_is_glued_to_its_name(detected):
+def test_malformed_meminfo_lines_do_not_prevent_reading_total_memory(detected):
     facts = detected(
         {"/proc/meminfo": "ShadowCallStack:10373888 kB\n" + MEMINFO + "\nHugePages_Total:       0\njunk\n:\n"}
     )
@@ -34,14 +34,14 @@ def test_a_line_whose_value_is_glued_to_its_name(detected):
         ("MemTotal: 10240 kB\nMemAvailable: 3072 kB\n", 3),
     ],
 )
-def test_available(detected, text, available):
+def test_available_memory_is_derived_from_meminfo_or_omitted_if_implausible(detected, text, available):
     assert detected({"/proc/meminfo": text}).get("ram_available_mb") == available
 
 
 @pytest.mark.parametrize(
     "sentinel", ["9223372036854771712", "9223372036854710272", "18446744073709551615", "-1", "max"]
 )
-def test_words_for_no_limit(detected, sentinel):
+def test_cgroup_sentinel_values_mean_no_memory_limit(detected, sentinel):
     facts = detected(limits("9:memory:/x\n") | {"/sys/fs/cgroup/memory/x/memory.limit_in_bytes": sentinel + "\n"})
     assert (facts["ram_limit_mb"], facts["ram_limited"]) == (16000, False)
 
@@ -53,19 +53,19 @@ def test_words_for_no_limit(detected, sentinel):
         ("9:memory:/\n", "/sys/fs/cgroup/memory", ("limit_in_bytes", "usage_in_bytes"), "total_"),
     ],
 )
-def test_active_page_cache_is_available_but_for_a_reserve(detected, groups, folder, names, prefix):
+def test_active_page_cache_counts_as_available_memory_minus_a_reserve(detected, groups, folder, names, prefix):
     given = limits(groups) | {f"{folder}/memory.{name}": f"{4 * GIB}\n" for name in names}
     given[f"{folder}/memory.stat"] = f"{prefix}inactive_file {GIB}\n{prefix}active_file {2 * GIB}\n"
     assert detected(given)["ram_available_mb"] == 3072 - 128
 
 
-def test_cached_file_names_count_as_cache_but_other_kernel_memory_does_not(detected):
+def test_reclaimable_slab_counts_as_available_memory_but_unreclaimable_slab_does_not(detected):
     given = limits("0::/\n") | {f"/sys/fs/cgroup/memory.{name}": f"{4 * GIB}\n" for name in ("max", "current")}
     given["/sys/fs/cgroup/memory.stat"] = f"slab_reclaimable {3 * GIB}\nslab_unreclaimable {GIB}\nslab {4 * GIB}\n"
     assert detected(given)["ram_available_mb"] == 3072 - 128
 
 
-def test_limit_of_an_ancestor_counts(detected):
+def test_memory_limit_of_an_ancestor_cgroup_applies(detected):
     base = "/sys/fs/cgroup/system.slice"
     given = limits("0::/system.slice/shoal.service\n") | {
         f"{base}/memory.max": f"{4 * GIB}\n",
@@ -87,17 +87,17 @@ def test_limit_of_an_ancestor_counts(detected):
         ({"memory.max": 15 * GIB, "memory.current": GIB}, "/proc/meminfo"),
     ],
 )
-def test_free_memory_names_what_bounds_it(pretend, files, source):
+def test_source_of_available_memory_is_the_file_that_limits_it(pretend, files, source):
     machine = pretend(limits("0::/a\n") | {f"/sys/fs/cgroup/a/{name}": f"{size}\n" for name, size in files.items()})
     assert ProbeRun("memory", machine.reader, machine.facades).run(detect_memory).sources["ram_available_mb"] == source
 
 
-def test_a_limit_above_the_machine_is_none(detected):
+def test_cgroup_limit_above_physical_memory_counts_as_no_limit(detected):
     facts = detected(limits("0::/a\n") | {"/sys/fs/cgroup/a/memory.max": f"{64 * GIB}\n"})
     assert (facts["ram_limit_mb"], facts["ram_limited"]) == (16000, False)
 
 
-def test_hybrid_reads_memory_where_its_controller_is(detected):
+def test_hybrid_cgroup_setup_reads_the_memory_limit_from_the_v1_controller(detected):
     given = limits("4:memory:/x\n1:name=systemd:/x\n0::/x\n") | {
         "/sys/fs/cgroup/memory/x/memory.limit_in_bytes": f"{2 * GIB}\n",
         "/sys/fs/cgroup/memory/x/memory.usage_in_bytes": f"{GIB}\n",
@@ -108,7 +108,7 @@ def test_hybrid_reads_memory_where_its_controller_is(detected):
     assert (facts["ram_limit_mb"], facts["ram_available_mb"], facts["cgroup_version"]) == (2048, 1025, 1)
 
 
-def test_container_that_sees_only_its_own_group(detected):
+def test_memory_limit_is_read_from_the_mount_root_in_a_container(detected):
     mountinfo = "30 29 0:26 /docker/abc /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n"
     given = limits("9:memory:/docker/abc\n") | {
         "/proc/self/mountinfo": mountinfo,
@@ -120,7 +120,7 @@ def test_container_that_sees_only_its_own_group(detected):
     assert detected(given)["ram_limit_mb"] == 1024
 
 
-def test_group_outside_of_the_namespace(detected):
+def test_memory_limit_is_found_when_the_cgroup_lies_outside_the_namespace(detected):
     given = limits("0::/../../other\n") | {
         "/proc/self/mountinfo": "30 29 0:26 /../.. /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n",
         "/sys/fs/cgroup/memory.max": f"{GIB}\n",
@@ -128,7 +128,7 @@ def test_group_outside_of_the_namespace(detected):
     assert detected(given)["ram_limit_mb"] == 1024
 
 
-def test_a_flat_ancestor_of_version_one_limits_only_itself(detected):
+def test_cgroup_v1_ancestor_without_use_hierarchy_does_not_limit_its_children(detected):
     base = "/sys/fs/cgroup/memory"
     given = limits("9:memory:/a/b\n") | {
         f"{base}/a/memory.limit_in_bytes": f"{GIB}\n",
@@ -138,7 +138,7 @@ def test_a_flat_ancestor_of_version_one_limits_only_itself(detected):
     assert detected(given)["ram_limit_mb"] == 2048
 
 
-def test_a_limit_that_cannot_be_read_is_a_warning(pretend):
+def test_unreadable_memory_limit_gives_a_warning_and_falls_back_to_total_memory(pretend):
     from shoal.capabilities.survey import detect
 
     machine = pretend(limits("0::/a\n") | {"/sys/fs/cgroup/a/memory.max": {"errno": "EACCES"}})

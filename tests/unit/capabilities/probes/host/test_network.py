@@ -28,7 +28,7 @@ def link(name, device=True, **files):
         ({f"{NET}": {"errno": "EACCES"}}, None),
     ],
 )
-def test_speed(detected, given, speed):
+def test_network_speed_is_that_of_the_fastest_link_that_is_up(detected, given, speed):
     assert detected(given).get("net_max_mbps") == speed
 
 

@@ -38,7 +38,7 @@ def dmi(**fields):
         ({"call:os.uname": {"machine": "aarch64"}, **dmi(sys_vendor="Amazon EC2", product_name="m7g.metal")}, None),
     ],
 )
-def test_virt(detected, given, virt):
+def test_virt_label_names_the_hypervisor_and_is_absent_on_bare_metal(detected, given, virt):
     assert detected(given).get("virt") == virt
 
 
@@ -58,7 +58,7 @@ def test_virt(detected, given, virt):
         ({"sys_vendor": "Dell Inc."}, None),
     ],
 )
-def test_cloud(detected, fields, cloud):
+def test_cloud_provider_is_detected_from_dmi_fields(detected, fields, cloud):
     assert detected(dmi(**fields)).get("cloud") == cloud
 
 
@@ -96,7 +96,7 @@ OVERLAY = "496 495 0:30 / / rw - overlay overlay rw,lowerdir=/x\n"
         ({"/run/systemd/container": "wsl\n", "/proc/self/cgroup": "0::/\n"}, None),
     ],
 )
-def test_container(detected, given, kind):
+def test_container_kind_is_detected_from_marker_files_and_cgroups(detected, given, kind):
     facts = detected(given)
     assert facts.get("container_kind") == kind
     assert facts.get("container") is (kind is not None)
@@ -115,7 +115,7 @@ def test_container_is_unknown_when_nothing_can_be_read(detected):
         ({"/dev/kvm": {"errno": "EIO"}}, None),
     ],
 )
-def test_kvm_is_by_permission(detected, given, kvm):
+def test_kvm_label_is_true_only_if_dev_kvm_is_accessible(detected, given, kvm):
     assert detected(given).get("kvm") is kvm
 
 
@@ -129,7 +129,7 @@ def test_kvm_is_by_permission(detected, given, kvm):
         ({}, None),
     ],
 )
-def test_tpm(detected, given, tpm):
+def test_tpm_version_is_read_from_sysfs(detected, given, tpm):
     assert detected(given).get("tpm") == tpm
 
 
@@ -137,13 +137,13 @@ def test_tpm(detected, given, tpm):
     ("release", "wsl"),
     [("5.15.153.1-microsoft-standard-WSL2", True), ("4.4.0-19041-Microsoft", True), ("6.8.0-1014-azure", False)],
 )
-def test_wsl(detected, release, wsl):
+def test_wsl_is_detected_from_the_kernel_release(detected, release, wsl):
     facts = detected({"/proc/sys/kernel/osrelease": release + "\n"})
     assert facts["wsl"] is wsl
     assert facts.get("virt") == ("hyperv" if "WSL2" in release else None)
 
 
-def test_wsl_in_a_container_that_hides_the_clock(detected):
+def test_virt_is_wsl_when_a_container_hides_the_hyperv_clocksource(detected):
     inside = {"/proc/cpuinfo": GUEST, "/proc/sys/kernel/osrelease": "6.6.87.2-microsoft-standard-WSL2\n"}
     assert detected(inside)["virt"] == "wsl"
     assert detected(inside | {CLOCKS: "tsc hyperv_clocksource_tsc_page\n"})["virt"] == "hyperv"

@@ -105,12 +105,12 @@ SDA_PART = {f"{BLOCK}/sda1": {"symlink": f"{PCI}/ata1/host0/block/sda/sda1"}, f"
         ({"/proc/mounts": "rootfs / rootfs rw 0 0\n/dev/sda1 / ext4 rw 0 0\n", **SDA, **SDA_PART}, "hdd", "sda"),
     ],
 )  # fmt: skip
-def test_root(detected, given, kind, device):
+def test_device_and_disk_class_of_the_root_file_system_are_detected(detected, given, kind, device):
     facts = detected(given)
     assert (facts.get("disk_root_class"), facts.get("disk_root_device")) == (kind, device)
 
 
-def test_counts_by_class(detected):
+def test_disks_are_counted_by_class_without_virtual_or_empty_devices(detected):
     facts = detected(
         {
             **NVME, **NVME_PART, **SDA, **SDA_PART,
@@ -139,11 +139,11 @@ def test_a_drive_that_is_reached_by_two_paths_counts_once(detected):
     assert detected(volume)["disk_hdd_count"] == 2
 
 
-def test_size_of_the_root_file_system(detected):
+def test_root_file_system_size_is_reported_in_mebibytes(detected):
     assert detected({"call:shutil.disk_usage(/)": {"total": 10 * 2**30, "free": 2**30}})["disk_root_mb"] == 10240
 
 
-def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypatch):
+def test_hanging_mount_times_out_with_a_warning_while_other_mounts_are_reported(pretend, monkeypatch):
     import threading
 
     import attrs

@@ -9,7 +9,7 @@ import pytest
         ("sw_64", "sw_64"), ("\x01junk", "unknown"),
     ],
 )  # fmt: skip
-def test_arch_has_one_name(detected, machine, arch):
+def test_machine_names_are_normalized_to_one_arch_name(detected, machine, arch):
     assert detected({"call:os.uname": {"machine": machine}})["arch"] == arch
 
 
@@ -20,7 +20,7 @@ def test_arch_has_one_name(detected, machine, arch):
         ("6-rc1", 6, None), ("junk", None, None),
     ],
 )  # fmt: skip
-def test_kernel_numbers(detected, release, major, minor):
+def test_kernel_major_and_minor_are_parsed_from_the_release(detected, release, major, minor):
     facts = detected({"/proc/sys/kernel/osrelease": release})
     assert (facts["kernel"], facts.get("kernel_major"), facts.get("kernel_minor")) == (release, major, minor)
 
@@ -36,12 +36,12 @@ def test_kernel_numbers(detected, release, major, minor):
         ({}, None, None),
     ],
 )
-def test_distribution(detected, given, distro, version):
+def test_distro_name_and_version_are_read_from_os_release(detected, given, distro, version):
     facts = detected(given)
     assert (facts.get("distro"), facts.get("distro_version")) == (distro, version)
 
 
-def test_a_name_that_is_no_text_is_left_out(pretend):
+def test_undecodable_hostname_is_omitted_with_a_warning(pretend):
     from shoal.capabilities.survey import detect
 
     machine = pretend({"/proc/sys/kernel/hostname": "a\ufffdb\n"})

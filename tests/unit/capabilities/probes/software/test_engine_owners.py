@@ -39,7 +39,7 @@ def engines(pretend):
 
 
 @pytest.mark.parametrize(("uid", "believed"), [(0, True), (STRANGER, False), (OLLAMA, True)])
-def test_a_process_of_another_user_is_no_fact(engines, uid, believed):
+def test_llama_server_process_of_an_untrusted_user_is_ignored(engines, uid, believed):
     found = engines(process("llama-server", uid), OLLAMA)
     assert found.facts["llama_server_running"] is believed
     assert [model.name for model in found.models] == (["qwen"] if believed else [])
@@ -48,7 +48,7 @@ def test_a_process_of_another_user_is_no_fact(engines, uid, believed):
     assert all(isinstance(warning, IgnoredEngine) for warning in found.warnings)
 
 
-def test_a_setuid_program_under_another_name_is_no_fact(engines):
+def test_setuid_process_named_llama_server_is_judged_by_its_real_uid(engines):
     """`su`, started by a user through a link called llama-server, once counted, because its effective user is root."""
     status = f"Name:\tllama-server\nUid:\t{STRANGER}\t0\t0\t0\n"
     found = engines({**process("llama-server", 0), "/proc/4242/status": status})
@@ -58,7 +58,7 @@ def test_a_setuid_program_under_another_name_is_no_fact(engines):
 
 @pytest.mark.parametrize(("uid", "believed"), [(0, True), (STRANGER, False), (OLLAMA, True)])
 @pytest.mark.parametrize("table", ["/proc/net/tcp", "/proc/net/tcp6"])
-def test_a_listener_of_another_user_is_no_fact(engines, pretend, uid, believed, table):
+def test_ollama_port_owned_by_an_untrusted_user_is_ignored(engines, pretend, uid, believed, table):
     lines = HEAD + listening(22, STRANGER) + listening(11434, STRANGER, state="01") + listening(11434, uid)
     given = {
         VERSION: {"status": 200, "json": {"version": "0.6.2"}},
@@ -79,14 +79,14 @@ def test_a_listener_of_another_user_is_no_fact(engines, pretend, uid, believed, 
     ("address", "believed"),
     [("0300007F", True), ("00000000", True), ("0100007F", False), ("0000000000000000FFFF00000100007F", False)],
 )
-def test_only_the_owner_of_the_listening_address_counts(engines, address, believed):
+def test_untrusted_listener_on_another_address_does_not_hide_ollama(engines, address, believed):
     """A user who listened on 127.0.0.3 once hid root's ollama from the cluster."""
     tables = {"/proc/net/tcp": HEAD + listening(11434, 0) + listening(11434, STRANGER, address=address)}
     given = {VERSION: {"status": 200, "json": {"version": "0.6.2"}}, PS: {"status": 200, "json": {"models": []}}}
     assert engines({**given, **tables}).facts["ollama_running"] is believed
 
 
-def test_where_the_system_does_not_say_who_listens_it_is_believed(engines):
+def test_ollama_is_trusted_when_the_system_has_no_socket_tables(engines):
     assert (
         engines(
             {VERSION: {"status": 200, "json": {"version": "0.6.2"}}, PS: {"status": 200, "json": {"models": []}}}
@@ -100,14 +100,14 @@ def test_where_the_system_does_not_say_who_listens_it_is_believed(engines):
     ["", listening(11434, STRANGER, address="0000000000000000FFFF000000000000")],
     ids=["closed before it answered", "bound to ::ffff:0.0.0.0"],
 )
-def test_a_listener_that_hides_is_no_fact(engines, lines):
+def test_ollama_is_ignored_if_its_socket_is_missing_or_an_untrusted_user_binds_a_wildcard(engines, lines):
     given = {VERSION: {"status": 200, "json": {"version": "0.6.2"}}, PS: {"status": 200, "json": {"models": []}}}
     found = engines({**given, "/proc/net/tcp": HEAD, "/proc/net/tcp6": HEAD + lines})
     assert found.facts["ollama_running"] is False
     assert (f"user {STRANGER}" if lines else "not trusted") in str(found.warnings[0])
 
 
-def test_a_process_that_ends_before_its_user_is_read_is_no_fact(engines):
+def test_llama_server_that_exits_before_its_uid_is_read_is_ignored(engines):
     given = process("llama-server", STRANGER)
     given["/proc/self/status"] = given.pop("/proc/4242/status")
     assert engines(given).facts["llama_server_running"] is False

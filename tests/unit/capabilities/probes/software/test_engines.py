@@ -11,7 +11,7 @@ OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
 PS = "http:GET http://127.0.0.1:11434/api/ps"
 
 
-def test_models_that_ollama_holds(pretend):
+def test_models_loaded_in_ollama_are_reported_with_vram_and_expiry(pretend):
     models = [
         {"name": "qwen2.5:7b", "size_vram": 5 * 2**30, "expires_at": "2025-10-09T08:53:20.12345Z"},
         {"name": "llama3.1:8b", "size_vram": 0, "expires_at": "2318-01-01T00:00:00Z"},
@@ -39,7 +39,7 @@ def test_models_that_ollama_holds(pretend):
         {"error": "EPIPE"},
     ],
 )
-def test_another_server_at_the_port_is_no_ollama(detected, answer):
+def test_other_server_on_the_ollama_port_is_not_detected_as_ollama(detected, answer):
     facts = detected({OLLAMA: answer})
     assert facts["ollama_running"] is False
     assert facts["models_resident"] == ""
@@ -48,7 +48,7 @@ def test_another_server_at_the_port_is_no_ollama(detected, answer):
 @pytest.mark.parametrize(
     "answer", [{"status": 500}, {"error": "ECONNREFUSED"}, {"status": 200, "json": {"models": "x"}}]
 )
-def test_models_are_unknown_when_the_list_fails(detected, answer):
+def test_models_resident_is_omitted_when_listing_ollamas_models_fails(detected, answer):
     facts = detected({OLLAMA: {"status": 200, "json": {"version": "0.5.7"}}, PS: answer})
     assert facts["ollama_running"] is True
     assert "models_resident" not in facts
@@ -64,7 +64,7 @@ def test_models_are_unknown_when_the_list_fails(detected, answer):
         ('"127.0.0.1:8080"', "http://127.0.0.1:8080"), ("::", "http://[::1]:11434"),
     ],
 )  # fmt: skip
-def test_address_of_ollama(value, address):
+def test_ollama_host_variable_is_parsed_into_a_url(value, address):
     assert parse_ollama_host(value) == address
 
 
@@ -85,7 +85,7 @@ def test_address_of_ollama(value, address):
         },
     ],
 )
-def test_ollama_is_asked_where_its_service_listens(detected, given):
+def test_ollama_is_queried_at_the_address_in_ollama_host(detected, given):
     url = "http:GET http://127.0.0.1:8000/api/version"
     assert detected(given | {url: {"status": 200, "json": {"version": "0.5.7"}}})["ollama_running"] is True
 
@@ -112,7 +112,7 @@ def llama(*arguments, pid=100, environ=""):
         (llama("-m", "z.gguf", pid=900) | llama("--port", "1234", "-m", "y.gguf", pid=20), 1234, "y,z"),
     ],
 )
-def test_llama_server(detected, given, port, models):
+def test_llama_server_port_and_model_are_read_from_its_command_line(detected, given, port, models):
     facts = detected(given)
     assert facts["llama_server_running"] is True
     assert facts.get("llama_server_port") == port
@@ -127,7 +127,7 @@ def test_llama_server(detected, given, port, models):
         {"/proc/5/comm": {"errno": "ESRCH"}},
     ],
 )
-def test_no_llama_server(detected, given):
+def test_zombie_vanished_or_unrelated_process_is_not_detected_as_llama_server(detected, given):
     facts = detected(given)
     assert facts["llama_server_running"] is False
     assert "llama_server_port" not in facts
@@ -140,12 +140,12 @@ def test_the_children_of_pid_2_are_skipped_only_if_they_are_kernel_threads(detec
     assert detected(given | llama("-m", "/m/a.gguf", pid=10))["llama_server_running"] is True
 
 
-def test_names_that_do_not_fit_are_left_out_whole():
+def test_names_past_the_label_length_limit_are_dropped_instead_of_truncated():
     names = [f"model-{number:03}-{'x' * 60}" for number in range(10)]
     assert join_within_label_limit(names).split(",") == names[:3]
 
 
-def test_a_llama_server_whose_process_is_hidden(detected):
+def test_llama_server_with_a_hidden_process_is_detected_on_its_default_port(detected):
     url = "http:GET http://127.0.0.1:8080/v1/models"
     models = {"object": "list", "data": [{"id": "/models/qwen3-8b.gguf", "owned_by": "llamacpp"}]}
     facts = detected({url: {"status": 200, "json": models}})
@@ -155,7 +155,7 @@ def test_a_llama_server_whose_process_is_hidden(detected):
     assert detected({url: {"status": 200, "json": other}})["llama_server_running"] is False
 
 
-def test_engines_are_sampled_on_their_own(pretend):
+def test_sample_engines_reports_running_engines_without_a_full_detection(pretend):
     machine = pretend(llama("-m", "/m/a.gguf"))
     found = sample_engines(machine.reader, machine.facades)
     assert found.facts["llama_server_running"] is True
@@ -187,7 +187,7 @@ def test_the_children_of_ollama_are_no_llama_servers(detected):
         (listening(22), None),
     ],
 )
-def test_the_port_is_the_one_on_which_the_process_listens(detected, given, port):
+def test_llama_server_port_is_read_from_its_listening_socket(detected, given, port):
     facts = detected(process(7, "llama", "serve", "-m", "a.gguf") | given)
     assert (facts["llama_server_running"], facts.get("llama_server_port")) == (True, port)
     assert detected(process(7, "llama", "cli", "-m", "a.gguf") | given)["llama_server_running"] is False
@@ -232,7 +232,7 @@ class Ollama:
         return self._facts.store.models
 
 
-def test_the_shape_of_a_stored_model_is_asked_once_and_a_failure_again(pretend):
+def test_ollama_model_details_are_cached_but_failed_lookups_are_retried(pretend):
     ollama = Ollama(pretend)
     whole, vague = ollama.stored({"a": INFO, "b": None})
     assert vague == StoredModel(name="b", engine="ollama", size_mb=40551, quantisation="Q4_K_M")
@@ -246,12 +246,12 @@ def test_the_shape_of_a_stored_model_is_asked_once_and_a_failure_again(pretend):
 
 
 @pytest.mark.parametrize(("value", "kv_heads"), [(None, None), ([0, 8, 0], 3), ("8", None), (-1, None), (2**70, None)])
-def test_a_figure_that_is_no_single_number(pretend, value, kv_heads):
+def test_kv_head_count_is_averaged_for_a_list_and_omitted_if_invalid(pretend, value, kv_heads):
     (model,) = Ollama(pretend).stored({"a": INFO | {"llama.attention.head_count_kv": value}})
     assert model.kv_heads == kv_heads
 
 
-def test_a_modelfile_gives_the_context_and_tensors_the_heads_of_each_layer(pretend):
+def test_context_is_read_from_the_modelfile_and_key_size_from_tensor_shapes(pretend):
     ollama = Ollama(pretend)
     ollama.shown["parameters"] = 'stop      "<end>"\nnum_ctx   16384'
     ollama.shown["tensors"] = [{"name": f"blk.{at}.attn_k.weight", "shape": [8192, 256]} for at in (3, 7)]
@@ -269,7 +269,7 @@ def test_stored_models_are_limited_and_cloud_models_left_out(pretend):
 @pytest.mark.parametrize(
     ("environ", "settings"), [({"errno": "EACCES"}, (16384, "q8_0")), ("OLLAMA_CONTEXT_LENGTH=512\0", (512, None))]
 )
-def test_the_unit_tells_the_settings_of_a_server_whose_variables_are_hidden(pretend, environ, settings):
+def test_ollama_settings_come_from_the_systemd_unit_if_its_environment_is_unreadable(pretend, environ, settings):
     ollama = Ollama(pretend)
     ollama.files = process(7, "ollama", "serve") | {
         "/proc/7/environ": environ,

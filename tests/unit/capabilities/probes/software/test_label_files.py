@@ -28,14 +28,14 @@ def hooks(reader, facades):
     return ProbeRun("probes.d", reader, facades).run(lambda probe: run_hooks(probe, HOOKS))
 
 
-def test_toml_is_typed_as_written(pretend):
+def test_toml_labels_keep_their_toml_types(pretend):
     text = 'rack = "b12"\nslots = 4\nfast = true\nnumber = "4"\n"vendor.example.com/x" = false\n'
     assert read(pretend, {f"{DIR}/10-rack.toml": text}).labels == {
         "rack": "b12", "slots": 4, "fast": True, "number": "4", "vendor.example.com/x": False,
     }  # fmt: skip
 
 
-def test_toml_may_have_one_table(pretend):
+def test_toml_labels_may_be_inside_a_labels_table(pretend):
     assert read(pretend, {f"{DIR}/a.toml": '[labels]\nzone = "b"\n'}).labels == {"zone": "b"}
 
 
@@ -50,14 +50,14 @@ def test_toml_may_have_one_table(pretend):
         (f"x = \"{'a' * 300}\"\ny = 1\n", "256"),
     ],
 )  # fmt: skip
-def test_a_bad_key_is_a_warning_and_the_others_count(text, words):
+def test_invalid_toml_entry_gives_a_warning_and_valid_entries_are_kept(text, words):
     findings = Findings("labels.d")
     labels = parse_toml_labels(text, "f.toml", findings)
     assert words in str(findings.warnings[0])
     assert labels == ({"y": 1} if "y = 1" in text else {})
 
 
-def test_features_of_node_feature_discovery():
+def test_node_feature_discovery_file_is_parsed_into_typed_labels():
     text = (
         '# a comment\nplain\nversion=1.2\ncount=42\nquoted="42"\noff=false\nempty=\n'
         "vendor.example.com/feature=on\n  spaced = x  \n# +no-label\nhidden=1\nshown=1\n"
@@ -80,7 +80,7 @@ def test_a_value_is_typed_as_on_the_command_line(written, value):
     assert [(type(found), found) for found in labels.values()] == [(type(value), value)]
 
 
-def test_features_expire():
+def test_nfd_labels_past_their_expiry_time_are_dropped():
     text = "a=1\n# +expiry-time=2020-01-01T00:00:00Z\nb=1\n# +expiry-time=2040-01-01T00:00:00Z\nc=1\n"
     assert parse_nfd_labels(text, "f", Findings("x"), 1_760_000_000.0) == {"a": 1, "c": 1}
     findings = Findings("x")
@@ -88,7 +88,7 @@ def test_features_expire():
     assert "f:1" in str(findings.warnings[0])
 
 
-def test_features_that_are_no_labels_are_named_by_line():
+def test_invalid_nfd_lines_are_skipped_with_a_warning_naming_the_line():
     findings = Findings("x")
     assert parse_nfd_labels("-bad=1\n=x\nok=1\nlong=" + "y" * 300, "f", findings, 0.0) == {"ok": 1}
     assert ["line 1" in str(w) or "line 2" in str(w) or "line 4" in str(w) for w in findings.warnings] == [True] * 3
@@ -107,7 +107,7 @@ def test_a_file_of_another_encoding_says_what_to_do(pretend):
     assert "save the file as UTF-8" in str(findings.warnings[0])
 
 
-def test_a_key_that_stands_twice_names_both_places(pretend):
+def test_duplicate_key_gives_a_warning_naming_both_locations(pretend):
     findings = read(pretend, {f"{DIR}/a": "rack=1\nother=2\nrack=3\n"})
     assert findings.labels == {"rack": 3, "other": 2}
     assert [str(warning) for warning in findings.warnings] == [
@@ -133,7 +133,7 @@ def test_an_export_is_never_read_back():
     assert "marks labels that shoal exported" in str(findings.warnings[0])
 
 
-def test_later_files_override_earlier_and_left_overs_are_not_read(pretend):
+def test_later_label_files_override_earlier_files_and_hidden_or_backup_files_are_skipped(pretend):
     given = {
         f"{DIR}/{name}": f"x={number}\n" for number, name in enumerate((".hidden", "10-a", "20-b", "30-c~", "z.bak"))
     }
@@ -192,7 +192,7 @@ def test_operator_labels_override_what_was_detected(pretend):
         ({"errno": "ENOEXEC"}, "ENOEXEC"),
     ],
 )
-def test_a_hook_that_fails_adds_nothing_and_says_so(pretend, answer, words):
+def test_failing_hook_adds_no_labels_and_gives_a_warning(pretend, answer, words):
     given = {f"{HOOKS}/a": "", f"{HOOKS}/b": "", "cmd:a": answer, "cmd:b": "y=1\n"}
     machine = pretend(given | {f"call:os.stat({HOOKS}/{name})": OPEN_HOOK for name in "ab"})
     findings = hooks(machine.reader, machine.facades)
@@ -214,7 +214,7 @@ def test_a_hook_of_someone_else_is_not_run(pretend):
     assert "owned by user 4242" in str(findings.warnings[0])
 
 
-def test_the_limits_of_a_hook_are_passed_on(pretend):
+def test_hook_runs_unprivileged_with_a_timeout_and_an_output_limit(pretend):
     import attrs
 
     seen = {}
@@ -231,7 +231,7 @@ def test_the_limits_of_a_hook_are_passed_on(pretend):
     assert seen == {"argv": (f"{HOOKS}/a",), "seconds": 5.0, "limit": 65536, "unprivileged": True}
 
 
-def test_a_key_of_a_hook_and_a_file_names_both_places(pretend):
+def test_key_set_by_both_a_hook_and_a_file_gives_a_warning_naming_both(pretend):
     given = {
         f"{HOOKS}/a": "",
         f"call:os.stat({HOOKS}/a)": OPEN_HOOK,
@@ -254,7 +254,7 @@ def test_warnings_about_keys_of_a_hook_and_a_file_are_limited_and_printable(pret
     ]
 
 
-def test_too_many_labels_do_not_take_the_record_along(pretend):
+def test_oversized_custom_labels_are_dropped_while_detected_labels_are_kept(pretend):
     text = "".join(f"label_{number}={'x' * 200}\n" for number in range(280))
     machine = pretend({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
     found = detect(machine.reader, machine.facades)
@@ -273,7 +273,7 @@ def test_labels_that_are_left_out_are_not_named_as_sources(pretend):
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid"), reason="hooks are run on POSIX systems only")
-def test_real_files_and_hooks():
+def test_detect_reads_label_files_and_runs_hooks_from_a_real_directory():
     with tempfile.TemporaryDirectory(dir="/tmp") as place:
         root = Path(place)
         root.chmod(0o755)

@@ -61,7 +61,7 @@ def test_each_server_of_a_node_has_the_address_to_which_it_is_bound(servers):
         ("--port 8001", 200, []),
     ],
 )
-def test_a_closed_server_is_known_by_its_command_and_one_that_still_loads_is_not(servers, flags, status, urls):
+def test_server_behind_an_api_key_or_tls_is_detected_but_a_loading_server_is_not(servers, flags, status, urls):
     given = process(5, "vllm", f"vllm serve me/m {flags}") | answering("127.0.0.1:8000", VLLM, status)
     found = servers(given | listening((ANY, 8000)))
     assert [(server.url, server.models[0].name) for server in found] == [(url, "me/m") for url in urls]
@@ -77,19 +77,19 @@ def test_a_server_in_a_container_has_the_port_that_docker_publishes(servers):
     ]
 
 
-def test_a_stranger_cannot_attract_requests_by_taking_the_port(servers):
+def test_engine_port_owned_by_an_untrusted_user_is_not_reported_as_a_server(servers):
     given = answering("127.0.0.1:8000", VLLM) | listening((ANY, 8000), uid=4242)
     assert servers(given) == servers(given | process(5, "vllm", "vllm serve m")) == ()
 
 
-def test_llama_server_on_macos(servers):
+def test_llama_server_on_macos_is_found_at_its_listening_address(servers):
     arguments, addresses = ["/opt/homebrew/bin/llama-server", "-m", "a.gguf", "--port", "0"], [("::", 50123)]
     running = Process(pid="5", parent="1", parent_name="zsh", arguments=arguments, environ={}, addresses=addresses)
     mac = {"uname": lambda: Uname("Darwin", "mac", "25.0", "arm64"), "other_processes": lambda _: [running]}
     assert [server.url for server in servers(answering("[::1]:50123", LLAMA), **mac)] == ["http://[::]:50123"]
 
 
-def test_psutil_tells_what_proc_does_on_linux():
+def test_psutil_fallback_reports_the_arguments_and_listening_addresses_of_a_process():
     me = psutil.Process()
     with socket.create_server(("127.0.0.1", 0)) as server:
         found = {each.pid: each for each in system_facades().other_processes(re.compile(re.escape(me.name())))}

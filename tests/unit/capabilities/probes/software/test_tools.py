@@ -37,13 +37,13 @@ OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
         ({"/usr/bin/llama-cli": ""}, "tool_llama_cli", None),
     ],
 )
-def test_tool(detected, given, label, version):
+def test_installed_tool_gets_a_presence_label_and_a_version_label(detected, given, label, version):
     facts = detected(given)
     assert facts[label] is True
     assert facts.get(f"{label}_version") == version
 
 
-def test_no_tool_is_no_label(detected):
+def test_machine_without_tools_gets_no_tool_labels(detected):
     assert not [key for key in detected({}) if key.startswith("tool_")]
 
 

@@ -61,7 +61,7 @@ def loads(pretend, monkeypatch):
         pytest.param(LXCFS, 9, [1, 1], 0, 300, id="overloaded"),
     ],
 )
-def test_a_container_has_the_load_of_its_own_cpus(loads, files, average, busy, used, centi):
+def test_load_in_a_container_is_estimated_from_the_containers_own_cpus(loads, files, average, busy, used, centi):
     assert loads(files, average, busy, used) == [100 * average, centi]
 
 
@@ -69,5 +69,5 @@ def test_samples_in_quick_succession_keep_the_last_estimate(loads):
     assert loads(LXCFS, 4, [0.3, 0.3], times=(100, 101, 110, 111)) == [400, 400, 60, 60]
 
 
-def test_without_cpu_times_the_load_average_stays(loads):
+def test_load_falls_back_to_the_load_average_without_cpu_times(loads):
     assert loads(LXCFS, 4, []) == [400, 400]

@@ -18,7 +18,7 @@ THERMAL, HWMON, POWER, PRESSURE = "/sys/class/thermal", "/sys/class/hwmon", "/sy
         ({THERMAL: {"errno": "EACCES"}}, None),
     ],
 )
-def test_temperature(detected, given, degrees):
+def test_max_temperature_ignores_implausible_sensor_readings(detected, given, degrees):
     assert detected(given).get("thermal_max_celsius") == degrees
 
 
@@ -55,7 +55,7 @@ BATTERY = {"type": "Battery", "status": "Discharging", "capacity": "80"}
         ({POWER: {"errno": "EACCES"}}, None, None, None),
     ],
 )  # fmt: skip
-def test_power(detected, given, battery, percent, source):
+def test_battery_and_power_source_are_read_from_power_supply_files(detected, given, battery, percent, source):
     facts = detected(given)
     assert (facts.get("battery"), facts.get("battery_percent"), facts.get("power_source")) == (battery, percent, source)
 
@@ -74,7 +74,7 @@ def test_pressure_is_available_when_it_can_be_read(detected, given, available):
     assert detected(given).get("psi_available") is available
 
 
-def test_pressure_of_all(detected):
+def test_psi_pressure_and_load_average_are_reported_in_hundredths(detected):
     facts = detected(
         {
             f"{PRESSURE}/cpu": "some avg10=100.00 avg60=0.00 avg300=0.00 total=1\nfull avg10=0.00 avg60=0.00 total=0\n",
@@ -101,7 +101,7 @@ def test_pressure_of_all(detected):
         (1500, "high"),
     ],
 )
-def test_pressure_level(some, level):
+def test_pressure_level_is_none_low_medium_or_high_by_threshold(some, level):
     assert pressure_level(some) == level
 
 
@@ -109,7 +109,7 @@ def test_pressure_level(some, level):
     ("degrees", "state"),
     [(40_000, "nominal"), (82_000, "fair"), (85_000, "serious"), (104_999, "serious"), (105_000, "critical")],
 )
-def test_thermal_state_is_the_sensor_against_its_own_limits(detected, degrees, state):
+def test_thermal_state_compares_the_temperature_with_the_sensors_trip_points(detected, degrees, state):
     zone = "/sys/class/thermal/thermal_zone0"
     given = {
         f"{zone}/temp": f"{degrees}\n",
