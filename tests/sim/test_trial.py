@@ -44,7 +44,7 @@ def test_progress_names_the_phases_in_order():
     assert [seconds for _, seconds in told] == sorted(seconds for _, seconds in told)
 
 
-def test_a_trial_of_a_large_cluster_skips_the_join_phase():
+def test_simulation_of_a_large_cluster_skips_the_join_phase():
     report = trial.run_trial(
         trial.TrialParameters(nodes=trial.MAX_STARTED + 1, settings=Settings.local(), crashes=1, seed=1)
     )
@@ -52,7 +52,7 @@ def test_a_trial_of_a_large_cluster_skips_the_join_phase():
     assert report.unnoticed == report.false_failures == 0
 
 
-def test_a_trial_without_crashes_has_no_curve_of_them():
+def test_simulation_without_crashes_has_an_empty_crash_detection_curve():
     report = trial.run_trial(trial.TrialParameters(nodes=4, settings=Settings.lan(), crashes=0, seed=1))
     assert trial.dissemination_curves(report)["crash_noticed"] == []
     assert trial.summarize_report(report)["noticed_p50_s"] is None

@@ -28,7 +28,7 @@ TEXT = st.text(max_size=200) | st.text(alphabet="0123456789-,.:=#+\"'[]{}\n\t\0 
 @given(TEXT)
 @example("9" * 5000)
 @example("0-65535," * 100)
-def test_numbers_and_lists(text):
+def test_int_and_range_list_parsers_return_a_valid_value_or_none_for_any_text(text):
     number = parse_int(text)
     assert number is None or type(number) is int
     found = parse_range_list(text)
@@ -36,7 +36,7 @@ def test_numbers_and_lists(text):
 
 
 @given(TEXT)
-def test_labels_of_files_are_always_legal(text):
+def test_label_file_parsers_return_only_valid_keys_and_values_for_any_text(text):
     findings = Findings("fuzz")
     for labels in (parse_nfd_labels(text, "f", findings, 0.0), parse_toml_labels(text, "f", findings)):
         for key, value in labels.items():
@@ -45,7 +45,7 @@ def test_labels_of_files_are_always_legal(text):
 
 
 @given(TEXT)
-def test_texts(text):
+def test_detection_text_parsers_return_well_formed_values_for_any_text(text):
     assert parse_load(text) is None or parse_load(text) >= 0
     assert all(0 <= value <= 10_000 for value in parse_pressure_avg10(text).values())
     assert isinstance(parse_shell_variables(text), dict)
@@ -65,11 +65,11 @@ def test_texts(text):
 
 
 @given(TEXT, st.integers(0, 16), st.lists(st.none() | TEXT, max_size=4))
-def test_visible_devices_are_never_more_than_there_are_entries(text, count, ids):
+def test_visible_device_count_never_exceeds_the_entries_in_the_variable(text, count, ids):
     assert 0 <= count_visible_devices(text, count, ids) <= text.count(",") + 1
 
 
 @given(TEXT)
-def test_imported_csv(text):
+def test_gpu_csv_import_gives_a_non_negative_gpu_count_for_any_text(text):
     findings = import_query(text)
     assert findings.labels["gpu_count"] >= 0

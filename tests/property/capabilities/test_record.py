@@ -42,7 +42,7 @@ def attempt(make, refused):
 
 
 @given(RECORDS)
-def test_the_compact_form_round_trips_exactly(record):
+def test_node_capabilities_round_trip_exactly_through_the_wire_format(record):
     data = record.to_wire()
     again = NodeCapabilities.from_wire(data)
     assert again == record
@@ -51,7 +51,7 @@ def test_the_compact_form_round_trips_exactly(record):
 
 
 @given(RECORDS, st.randoms(use_true_random=False))
-def test_equal_records_have_equal_bytes(record, chance):
+def test_capabilities_encode_to_the_same_bytes_in_any_label_and_device_order(record, chance):
     labels, devices = (
         list(record.labels.items()),
         [attrs.evolve(group, count=1) for group in record.devices for _ in range(min(group.count, 5))],
@@ -65,14 +65,14 @@ def test_equal_records_have_equal_bytes(record, chance):
 
 
 @given(st.binary(max_size=80) | st.binary(max_size=60).map(lambda tail: b"\x95\x01" + tail))
-def test_junk_bytes_are_a_record_or_a_typed_error(data):
+def test_random_bytes_decode_to_capabilities_or_raise_record_error(data):
     record, error = attempt(lambda: NodeCapabilities.from_wire(data), RecordError)
     assert str(error)
     assert error or NodeCapabilities.from_wire(record.to_wire()) == record
 
 
 @given(RECORDS, st.data())
-def test_damaged_bytes_are_a_record_or_a_typed_error(record, data):
+def test_corrupted_capability_bytes_decode_or_raise_record_error(record, data):
     raw = bytearray(record.to_wire())
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
@@ -81,7 +81,7 @@ def test_damaged_bytes_are_a_record_or_a_typed_error(record, data):
 
 
 @given(RECORDS, st.dictionaries(KEYS, VALUES, max_size=5))
-def test_operator_labels_override_and_nothing_else_changes(record, extra):
+def test_operator_labels_override_detected_labels_and_leave_devices_unchanged(record, extra):
     merged = record.with_labels(extra)
     assert {**record.labels, **extra} == dict(merged.labels)
     assert list(merged.labels) == sorted(merged.labels)
@@ -89,7 +89,7 @@ def test_operator_labels_override_and_nothing_else_changes(record, extra):
 
 
 @given(st.lists(GROUPS, max_size=6))
-def test_grouping_keeps_every_device_and_is_settled_at_once(groups):
+def test_device_grouping_keeps_the_device_count_and_is_idempotent(groups):
     grouped = group_devices(groups)
     assert sum(group.count for group in grouped) == sum(group.count for group in groups)
     assert group_devices(grouped) == grouped == group_devices(reversed(groups))

@@ -218,7 +218,7 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SHOAL_FUZZ_SEEDS", "15"))))
-def test_no_message_makes_a_node_raise(seed):
+def test_node_raises_nothing_on_fuzzed_messages_with_extreme_field_values(seed):
     run = Run(seed)
     for step in run.forger.choices(
         (run.datagram, run.stream, run.answer, run.wait, run.command), (5, 3, 7, 4, 1), k=800

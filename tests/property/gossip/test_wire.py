@@ -58,31 +58,35 @@ summaries = st.builds(
 
 
 @given(rows(), st.one_of(st.none(), st.integers(0, (1 << 32) - 1)))
-def test_rows_round_trip(row: MemberRow, age: int | None):
+def test_member_row_round_trips_through_the_wire_format(row: MemberRow, age: int | None):
     found = item_parser.parse_items(items.pack_row(row, age), 0)
     assert found.rows == (row,)
     assert found.ages == (() if age is None else ((row.status.node_id, age),))
 
 
 @given(ids, kinds, generations, st.integers(1, (1 << 32) - 1), st.binary(max_size=2000))
-def test_sections_round_trip(node_id: bytes, kind: int, generation: int, version: int, payload: bytes):
+def test_gossiped_data_section_round_trips_through_the_wire_format(
+    node_id: bytes, kind: int, generation: int, version: int, payload: bytes
+):
     section = Section(generation, version, items.section_digest(payload), payload)
     (found,) = item_parser.parse_items(items.pack_section(node_id, kind, section), 0).sections
     assert (found.node_id, found.kind, found.section) == (node_id, kind, section)
 
 
 @given(st.builds(WantedSection, ids, generations, st.integers(0, 255), st.integers(0, (1 << 32) - 1)))
-def test_wants_round_trip(want: WantedSection):
+def test_request_for_a_data_section_round_trips_through_the_wire_format(want: WantedSection):
     assert item_parser.parse_items(items.pack_wanted_section(want), 0).wants == (want,)
 
 
 @given(st.binary(min_size=30, max_size=30))
-def test_any_30_bytes_round_trip_as_vitals(data: bytes):
+def test_any_30_bytes_unpack_as_node_vitals_and_pack_back_unchanged(data: bytes):
     assert Vitals.unpack(data).pack() == data
 
 
 @given(speakers, summaries, st.integers(0, (1 << 64) - 1), st.lists(rows(), max_size=4))
-def test_acks_round_trip(speaker: SenderStatus, summary: TableSummary, request: int, carried: list[MemberRow]):
+def test_probe_ack_with_piggybacked_members_round_trips_through_the_wire_format(
+    speaker: SenderStatus, summary: TableSummary, request: int, carried: list[MemberRow]
+):
     frames = PlainFrameCodec("blue")
     data = wire.pack_probe_header(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
     found = wire.decode_message(frames.unwrap(frames.wrap(data)))
@@ -95,7 +99,7 @@ def test_acks_round_trip(speaker: SenderStatus, summary: TableSummary, request: 
 
 
 @given(st.binary(max_size=1300))
-def test_junk_gives_a_typed_error_or_a_message(data: bytes):
+def test_random_bytes_decode_to_a_message_or_raise_wire_error(data: bytes):
     with contextlib.suppress(WireError):
         wire.decode_message(data)
     with pytest.raises(WireError):
@@ -103,7 +107,7 @@ def test_junk_gives_a_typed_error_or_a_message(data: bytes):
 
 
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=200))
-def test_junk_after_a_valid_header_gives_a_typed_error_or_a_message(kind: int, flags: int, data: bytes):
+def test_random_bytes_after_a_valid_header_decode_or_raise_wire_error(kind: int, flags: int, data: bytes):
     head = wire.pack_message(kind, SenderStatus(b"x" * 16, 1, 0), flags=flags)
     with contextlib.suppress(WireError):
         wire.decode_message(head + data)
@@ -148,7 +152,7 @@ def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[MemberRow],
 
 
 @pytest.mark.parametrize("kind", range(items.RECEIVER_STATUS + 2))
-def test_an_item_of_any_length_gives_a_typed_error_or_a_value(kind: int):
+def test_truncated_message_item_parses_or_raises_wire_error(kind: int):
     """Random bytes seldom form an item with a right length. A short row with an age once raised `struct.error`."""
     for flags in range(64):
         for counts in (0, 0x01, 0x10):

@@ -24,7 +24,7 @@ AFTER = ("", " for 5 hours", ", please", ".", " and 7 GB of RAM")
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_each_count_is_obeyed_or_quoted(seed):
+def test_hardware_count_in_a_task_description_is_applied_or_named_in_a_warning(seed):
     chance = random.Random(seed)
     for _ in range(300):
         count, part = chance.choice(list(NUMERALS)), chance.choice(list(PARTS))

@@ -92,9 +92,9 @@ def granted_at_first_try(seed, pick):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_nearly_all_are_granted_at_the_first_try_and_nothing_is_over_committed(seed):
+def test_two_choices_on_stale_views_gets_95_percent_granted_at_the_first_try(seed):
     assert granted_at_first_try(seed, Pick.TWO_CHOICES) >= 0.95
 
 
-def test_clients_that_take_the_best_node_are_a_herd_but_do_not_over_commit():
+def test_picking_the_best_node_on_stale_views_gets_under_80_percent_granted_at_first_try():
     assert granted_at_first_try(0, Pick.BEST) < 0.8

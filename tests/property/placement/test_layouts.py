@@ -96,7 +96,7 @@ class Case:
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-def test_a_group_gets_the_best_valid_layout_whenever_there_is_one(strategy):
+def test_gang_gets_the_best_valid_node_assignment_whenever_a_valid_assignment_exists(strategy):
     granted = 0
     for seed in range(300):
         case = Case(seed)
@@ -132,7 +132,7 @@ def test_a_group_gets_the_best_valid_layout_whenever_there_is_one(strategy):
 
 
 @pytest.mark.parametrize("pick", ["best", "spread", "two_choices"])
-def test_queries_and_placements_find_a_valid_set_whenever_there_is_one(pick):
+def test_find_and_place_return_a_valid_node_set_whenever_such_a_set_exists(pick):
     for seed in range(100):
         case = Case(seed)
         case.rules.pop("spread", None)

@@ -42,7 +42,7 @@ junk = st.recursive(
 
 
 @given(junk)
-def test_junk_requests_are_refused_with_one_kind_of_error(value):
+def test_random_placement_requests_decode_or_raise_value_refused(value):
     for decode in (task_from_map, options_from_map, policy_from_map):
         with contextlib.suppress(ValueRefused):
             decode(value)
@@ -54,7 +54,7 @@ def test_junk_requests_are_refused_with_one_kind_of_error(value):
         st.tuples(st.just(1), junk, st.lists(st.lists(junk, max_size=10), max_size=2)),
     )
 )
-def test_junk_histories_are_refused_with_one_kind_of_error(value):
+def test_random_run_history_decodes_or_raises_placement_error(value):
     with contextlib.suppress(PlacementError):
         history_from_plain(value)
 
@@ -74,7 +74,7 @@ failed = st.lists(st.tuples(words, st.sampled_from(FailureClass), st.integers(0,
 
 
 @given(st.lists(runs, max_size=5), failed, st.integers(0, 2000))
-def test_histories_round_trip_and_keep_to_their_budget(observations, failures, budget):
+def test_run_history_round_trips_and_is_trimmed_to_its_byte_budget(observations, failures, budget):
     held = Failures()
     for node, failure_class, at in failures:
         held = held.recorded(FailureScope(node=node, workload_class="x"), failure_class, float(at))
@@ -89,7 +89,7 @@ def test_histories_round_trip_and_keep_to_their_budget(observations, failures, b
 
 
 @given(st.text())
-def test_inference_takes_any_text(text):
+def test_requirement_inference_returns_a_task_for_any_description(text):
     task = infer_requirements(text).task
     assert task.description == text
     assert normalise_words(normalise_words(text)) == normalise_words(text)
@@ -98,5 +98,5 @@ def test_inference_takes_any_text(text):
 
 
 @given(st.integers(-(1 << 40), 1 << 40))
-def test_amounts_are_always_written(amount):
+def test_any_memory_amount_is_formatted_in_mib_or_gib(amount):
     assert format_memory(amount).endswith(("MiB", "GiB"))

@@ -77,7 +77,7 @@ def random_task(chance):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_index_rules_and_ledger_agree_and_nothing_is_over_committed_or_leaked(seed):
+def test_random_claims_and_releases_never_overcommit_or_leak_resources(seed):
     chance, offer = (
         Random(seed),
         CapacitySettings(counters=(("matlab", 2),), reserved={"cpus": 1000}, reserved_gpus=(3,)),
@@ -127,27 +127,27 @@ def cards(count, gib=24):
     return [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=gib * GIB, count=count)]
 
 
-def test_small_work_fills_one_node_and_keeps_the_large_one_whole():
+def test_small_gpu_claims_fill_the_small_node_and_leave_the_large_node_free():
     nodes = [Node("eight", cards(8)), Node("two", cards(2))]
     assert placed(nodes, [Demand(gpu_milli=500)] * 4 + [Demand(gpu_milli=8000)]) == ["two"] * 4 + ["eight"]
 
 
-def test_work_that_any_card_serves_leaves_the_large_card_free():
+def test_claim_for_any_gpu_takes_the_small_gpu_and_leaves_the_large_gpu_free():
     assert placed([Node("large", cards(1, 80)), Node("small", cards(1))], [Demand(gpu_milli=1000)]) == ["small"]
 
 
-def test_work_without_gpus_goes_to_a_node_without_gpus_while_one_fits():
+def test_cpu_only_work_goes_to_a_node_without_gpus_until_that_node_is_full():
     nodes = [Node("gpu", cards(2), cpus=64), Node("plain", [], cpus=8)]
     assert placed(nodes, [Demand(cpus_milli=4000)] * 3) == ["plain", "plain", "gpu"]
 
 
-def test_spread_gives_both_of_two_nodes_their_share():
+def test_spread_policy_divides_claims_evenly_between_two_equal_nodes():
     names = placed([Node("a", cards(4)), Node("b", cards(4))], [Demand(gpu_milli=1000)] * 6, Pick.SPREAD)
     assert Counter(names) == {"a": 3, "b": 3}
 
 
 @pytest.mark.parametrize("use", ["claimed", "busy"])
-def test_without_a_demand_nodes_whose_gpus_are_in_use_come_last(use):
+def test_query_without_resource_amounts_ranks_nodes_with_busy_gpus_last(use):
     taken, idle = Node("a-taken", cards(1), cpus=64), Node("idle", cards(1))
     if use == "claimed":
         taken.claim(Task(demand=Demand(gpu_milli=100)))

@@ -47,7 +47,7 @@ def found_set(places, placed, count, max_skew):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_set_is_the_first_that_backtracking_finds(seed):
+def test_spread_with_anti_affinity_picks_the_same_nodes_as_a_backtracking_search(seed):
     chance, outcomes = Random(seed), Counter()
     for _ in range(400):
         zones, racks = ["a", 1, "b", 2][: chance.randint(1, 4)], range(chance.randint(2, 8))
@@ -62,19 +62,19 @@ def test_the_set_is_the_first_that_backtracking_finds(seed):
     assert outcomes[False, True] >= 5, "too few refusals"
 
 
-def test_one_node_at_a_second_site_allows_three_nodes_however_large_the_first_site_is():
+def test_zone_spread_with_one_node_in_the_second_zone_places_three_nodes_but_not_eight():
     places = [*(("hall", rack) for rack in range(1000)), ("office", "desk")]
     assert found_set(places, (), 3, 1) == [0, 1000, 1]
     assert found_set(places, (), 8, 1) == []
 
 
-def test_zones_that_share_too_few_racks_are_refused_although_each_has_enough():
+def test_spread_is_refused_when_zones_share_too_few_racks_for_rack_anti_affinity():
     places = [*(("a", rack) for rack in range(300)), *((zone, f"s{rack}") for zone in "bc" for rack in range(9))]
     assert len(found_set(places, (), 14, 1)) == 14
     assert found_set(places, (), 15, 1) == []
 
 
-def test_a_set_is_found_although_all_the_best_nodes_would_block_it():
+def test_valid_node_set_is_found_even_if_a_greedy_choice_of_the_best_nodes_would_fail():
     shared = [(zone, rack) for zone in "ab" for rack in range(40)]
     places = [*shared, *(("a", rack) for rack in range(40, 80))]
     assert sorted(found_set(places, (), 80, 1)) == list(range(40, 120))

@@ -45,7 +45,7 @@ def assert_recovery(world, longest_load):
 
 @pytest.mark.parametrize("stop_first", [False, True])
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_actors_serve_again_within_one_load_after_the_last_fault(seeds, stop_first):
+def test_actors_recover_within_one_load_time_after_the_last_fault(seeds, stop_first):
     failed_loads = 0
     for seed in seeds:
         world, longest = serving_actors(seed, stop_first=stop_first)
@@ -56,7 +56,7 @@ def test_actors_serve_again_within_one_load_after_the_last_fault(seeds, stop_fir
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_with_stop_first_and_no_partition_the_claims_never_exceed_the_count(seeds):
+def test_stop_first_never_holds_more_claims_than_replicas_without_a_partition(seeds):
     for seed in seeds:
         world, longest = serving_actors(seed, stop_first=True)
         random_faults(world, 12, ("drain", "drain", "supervisor", "compete", "worker", *faults_of_actors(world)))
@@ -77,7 +77,7 @@ def test_an_update_with_stop_first_replaces_one_actor_at_a_time(seeds, digest, k
 
 @pytest.mark.parametrize("stop_first", [False, True])
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_an_update_stops_no_new_actor_for_a_long_message(seeds, stop_first):
+def test_rolling_update_does_not_stop_a_new_actor_that_is_busy_with_a_long_message(seeds, stop_first):
     for seed in seeds[::2]:
         world, longest = serving_actors(seed, stop_first=stop_first)
         world.install(world.machines[0], "second")
@@ -90,7 +90,7 @@ def test_an_update_stops_no_new_actor_for_a_long_message(seeds, stop_first):
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-def test_a_move_with_stop_first_has_one_claim_and_returns_to_the_cpu_if_it_fails(is_broken):
+def test_stop_first_migration_to_a_gpu_holds_one_claim_and_falls_back_to_cpu_on_failure(is_broken):
     world = ActorWorld(0, stop_first=True, slots=[1, 1], count=1, without_gpu=[0], is_off=True)
     desk, gpu = world.machines
     world.power_on(desk)

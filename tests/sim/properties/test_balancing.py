@@ -12,7 +12,7 @@ BENCH = runpy.run_path(str(Path(__file__).parents[2] / "bench/balancing.py"))
 @pytest.mark.parametrize(
     ("count", "wider"), [(50, {"p95": 1.25, "above_1.25": 0.05}), pytest.param(1000, {}, marks=pytest.mark.big)]
 )
-def test_random_scenarios_stay_within_the_limits(count, wider):
+def test_proxy_balancer_is_never_much_worse_than_least_connections_in_random_scenarios(count, wider):
     found = BENCH["summaries"]([BENCH["compare"](BENCH["scenario_of"](seed)) for seed in range(count)])
     limits = BENCH["LIMITS"] | wider
     assert {name: found["main"][name] for name, limit in limits.items() if found["main"][name] > limit} == {}

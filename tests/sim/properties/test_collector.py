@@ -42,14 +42,14 @@ def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
 
 
 @pytest.mark.usefixtures("always_collected")
-def test_p20_an_owner_that_reaches_no_collector_uses_gossip():
+def test_p20_node_that_cannot_reach_a_collector_spreads_its_updates_by_gossip():
     busy = BusyCluster(COUNT, 1, rate=5, owners=[0])
     busy.cluster.partitions.block([0], range(COUNT), streams=False)
     assert busy.measure(15, tail=12).longest_s <= 10
 
 
 @pytest.mark.usefixtures("always_collected")
-def test_p20_losses_are_repaired_and_the_traffic_returns_to_idle():
+def test_p20_updates_lost_to_packet_loss_are_repaired_and_traffic_returns_to_idle():
     busy = BusyCluster(30, 1, rate=20, network=Network(loss=0.05, duplicated=0.05, reordered=0.05))
     assert busy.measure(6).p99_s <= 3
     busy.cluster.network = Network()
@@ -58,7 +58,7 @@ def test_p20_losses_are_repaired_and_the_traffic_returns_to_idle():
 
 
 @pytest.mark.usefixtures("always_collected")
-def test_p20_when_all_owners_change_at_once_each_member_gets_each_change_once():
+def test_p20_simultaneous_updates_of_all_nodes_reach_each_member_about_once():
     cluster, chance = rest(30, 1), Random(1)
     payloads = [chance.randbytes(900) for _ in range(30)]
     for owner, payload in enumerate(payloads):
@@ -70,14 +70,14 @@ def test_p20_when_all_owners_change_at_once_each_member_gets_each_change_once():
 
 
 @pytest.mark.long
-def test_p20_a_lasting_queue_at_the_collector_causes_no_syncs():
+def test_p20_sustained_backlog_at_the_collector_triggers_no_tcp_syncs():
     busy = BusyCluster(30, 1, rate=150)
     busy.cluster.run(busy.cluster.settings.sync_interval + 2)
     assert max(streams for _, _, streams in traffic(busy.cluster, 3)) == 0
 
 
 @pytest.mark.big
-def test_p20_a_large_cluster_has_a_current_view_despite_loss_and_dead_collectors():
+def test_p20_updates_reach_600_nodes_within_3_s_despite_packet_loss_and_dead_collectors():
     busy = BusyCluster(600, 1, rate=20, network=Network(loss=0.05))
     busy.cluster.call_later(2, busy.power_off, by_id(busy.cluster)[:12])
     figures = busy.measure(8, tail=4)

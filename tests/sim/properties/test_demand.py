@@ -38,7 +38,7 @@ def keep_busy(lab, name, seconds=2):
     lab.after(0.1, keep_busy, lab, name, seconds)
 
 
-def test_free_capacity_comes_before_an_eviction_and_then_the_least_recently_used_worker_goes():
+def test_model_uses_free_capacity_first_and_then_evicts_the_least_recently_used_worker():
     lab = lab_with([1, 1, 1], a=20, b=20, c=20, d=20, e=20)
     assert use(lab, "a", "b", "c") < 3 + 1.5
     assert lab.evicted == []
@@ -53,13 +53,13 @@ def test_one_large_worker_is_evicted_instead_of_two_small_ones():
     assert lab.evicted == ["large"]
 
 
-def test_the_victims_are_on_one_gpu():
+def test_model_that_needs_a_whole_gpu_evicts_workers_from_only_one_gpu():
     lab = lab_with([2], a=12, b=12, c=12, d=12, whole=24)
     use(lab, "a", "b", "c", "d", "a", "c", "b", "d", "whole")
     assert sorted(lab.evicted) == ["a", "b"]
 
 
-def test_all_models_at_once_load_once_each():
+def test_ten_models_requested_simultaneously_are_each_loaded_only_once():
     sizes = dict(zip("abcdefghij", (20, 11, 11, 11, 11, 14, 20, 5, 5, 5), strict=True))
     lab = lab_with([1, 1, 1], **sizes)
     for model in lab.models.values():
@@ -69,7 +69,7 @@ def test_all_models_at_once_load_once_each():
 
 
 @pytest.mark.parametrize(("load_s", "loads"), [(3, 8), (60, 3)])
-def test_two_busy_models_take_turns(load_s, loads):
+def test_two_busy_models_alternate_on_one_gpu_with_bounded_waits(load_s, loads):
     lab = DemandLab([1])
     a, b = (lab.model(name, 20, load_s=load_s) for name in "ab")
     keep_busy(lab, "a")
@@ -79,7 +79,7 @@ def test_two_busy_models_take_turns(load_s, loads):
     assert max(a.waits + b.waits) < 2 * load_s + max(30, load_s) + 12
 
 
-def test_a_waiter_leaves_a_draining_victim_for_a_worker_that_has_become_unused():
+def test_waiting_model_evicts_a_newly_idle_worker_instead_of_awaiting_a_long_drain():
     lab = lab_with([1, 1], long=20, short=20, new=20)
     lab.models["long"].ask(600)
     lab.run(10)
@@ -89,7 +89,7 @@ def test_a_waiter_leaves_a_draining_victim_for_a_worker_that_has_become_unused()
     assert lab.evicted == ["long", "short"]
 
 
-def test_a_waiter_does_not_evict_one_busy_worker_after_the_other():
+def test_waiting_model_evicts_only_one_of_several_busy_workers():
     lab = lab_with([2, 1], a=20, b=20, c=20, new=20)
     for name in "abc":
         lab.models[name].ask(200)
@@ -99,7 +99,7 @@ def test_a_waiter_does_not_evict_one_busy_worker_after_the_other():
     assert len(lab.evicted) == 1
 
 
-def test_a_waking_model_goes_before_waiting_jobs_and_an_ordinary_worker_before_both():
+def test_freed_gpu_goes_to_regular_workers_then_on_demand_models_then_jobs():
     lab = lab_with([1], model=20)
     running, waiting = (lab.submit(Job("bob", 30)) for _ in range(2))
     lab.run(5)
@@ -112,7 +112,7 @@ def test_a_waking_model_goes_before_waiting_jobs_and_an_ordinary_worker_before_b
     assert waiting.started is None
 
 
-def test_an_ordinary_worker_evicts_at_once_and_no_job_takes_what_that_frees():
+def test_regular_worker_evicts_an_on_demand_model_at_once_ahead_of_a_waiting_job():
     lab = lab_with([1], model=20)
     use(lab, "model")
     job = lab.submit(Job("bob", 30))
@@ -123,7 +123,7 @@ def test_an_ordinary_worker_evicts_at_once_and_no_job_takes_what_that_frees():
     assert lab.stops == [("model", "was evicted for web of ann")]
 
 
-def test_a_job_evicts_only_after_five_minutes_without_a_request_and_holds_nothing_back_meanwhile():
+def test_job_evicts_an_on_demand_model_only_after_five_idle_minutes():
     lab = lab_with([2], model=20)
     use(lab, "model")
     large = lab.submit(Job("bob", 30, gpus=2))
@@ -135,7 +135,7 @@ def test_a_job_evicts_only_after_five_minutes_without_a_request_and_holds_nothin
     assert 300 < large.started - lab.models["model"].used_at < 310
 
 
-def test_nothing_is_evicted_for_a_waiter_that_must_also_wait_for_a_job():
+def test_nothing_is_evicted_while_a_running_job_would_still_block_the_waiting_model():
     lab = lab_with([1], small=10, large=20)
     lab.submit(Job("bob", 100, gpu_gib=10))
     use(lab, "small")
@@ -147,7 +147,7 @@ def test_nothing_is_evicted_for_a_waiter_that_must_also_wait_for_a_job():
     assert (lab.evicted, lab.models["large"].held) == (["small"], [])
 
 
-def test_a_request_behind_a_long_drain_never_counts_as_blocked():
+def test_model_that_waits_for_a_long_drain_is_reported_as_waking_not_blocked():
     lab = lab_with([1], old=20, new=20)
     lab.models["old"].ask(200)
     lab.run(10)
@@ -156,7 +156,7 @@ def test_a_request_behind_a_long_drain_never_counts_as_blocked():
     assert not lab.run(195, until=lambda: lab.listings["new"].supervisors[0].labels["shoal.phase"] != "waking")
 
 
-def test_the_node_stops_an_idle_worker_without_its_supervisor():
+def test_node_stops_an_idle_worker_even_if_its_supervisor_is_gone():
     lab = DemandLab([1])
     model = lab.model("model", 20, idle_s=60)
     model.ask(100)
@@ -167,7 +167,7 @@ def test_the_node_stops_an_idle_worker_without_its_supervisor():
     assert 60 < lab.now - model.used_at < 64
 
 
-def test_a_broken_model_backs_off_and_seldom_evicts_a_sound_one():
+def test_failing_model_backs_off_and_seldom_evicts_a_healthy_model():
     lab = lab_with([1], sound=20, broken=20)
     broken = lab.models["broken"]
     broken.is_broken = True
@@ -220,7 +220,7 @@ class Watchdog:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.big) for seed in range(1, 30))])
-def test_with_random_requests_and_faults_everybody_is_served(seed):
+def test_every_model_request_gets_a_response_under_random_load_and_faults(seed):
     """The idle times are endless, so that only evictions can make room."""
     chance = random.Random(seed)
     lab = DemandLab(chance.choice(([2, 1], [2, 1, 1], [2, 2])), seed, loss=0.03, delay=0.02)

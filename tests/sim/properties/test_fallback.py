@@ -57,7 +57,7 @@ def crowding(world):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_after_any_faults_no_command_stays_a_fallback_and_no_actor_has_moved(seeds):
+def test_after_faults_command_workers_leave_fallback_hardware_while_actors_never_migrate(seeds):
     moves = 0
     for seed in seeds:
         world = mixed_world(seed)
@@ -79,7 +79,7 @@ def test_after_any_faults_no_command_stays_a_fallback_and_no_actor_has_moved(see
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_when_the_cards_return_each_command_moves_at_most_once_and_none_is_away(seeds):
+def test_when_fast_gpus_return_workers_migrate_at_most_once_without_lost_replicas(seeds):
     moves = 0
     for seed in seeds:
         world = mixed_world(seed)
@@ -98,7 +98,7 @@ def test_when_the_cards_return_each_command_moves_at_most_once_and_none_is_away(
 
 
 @pytest.mark.parametrize("seeds", [*SEEDS, pytest.param([134], id="a queued start while a small APU drains")])
-def test_no_update_costs_a_fast_gpu_or_takes_two_workers_away(seeds):
+def test_rolling_update_keeps_workers_on_fast_gpus_with_at_most_one_unavailable(seeds):
     for seed in seeds:
         world = mixed_world(seed)
         for each in world.machines:
@@ -117,7 +117,7 @@ def test_no_update_costs_a_fast_gpu_or_takes_two_workers_away(seeds):
 
 
 @pytest.mark.parametrize("small", [APU, GRAPHICS])
-def test_an_update_that_needs_the_card_succeeds(small):
+def test_rolling_update_succeeds_when_the_replacement_needs_the_old_workers_gpu(small):
     world = World(0, slots=[1, 1], gpus=[FAST, small], count=1)
     world.run(30)
     world.install(world.machines[1], "on-small")
@@ -126,7 +126,7 @@ def test_an_update_that_needs_the_card_succeeds(small):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_all_modes_recover_from_faults_beside_small_gpus(seeds):
+def test_services_in_every_mode_recover_from_faults_in_clusters_with_small_gpus(seeds):
     for seed in seeds[::2]:
         world = ModesWorld(seed, gpus=Random(seed).choices((FAST, FAST, APU, GRAPHICS), k=4))
         world.log.append(f"seed {seed}")

@@ -20,7 +20,7 @@ def held_everywhere(cluster, owner, payload):
 @pytest.mark.parametrize(
     "count", [20, pytest.param(100, marks=pytest.mark.long), pytest.param(300, marks=pytest.mark.big)]
 )
-def test_p19_changes_arrive_soon_despite_loss_and_deaths(count):
+def test_p19_claim_updates_arrive_within_5_s_despite_loss_and_node_failures(count):
     busy = BusyCluster(count, 1, rate=20, network=LOSSY)
     busy.cluster.run(5)
     busy.cluster.call_later(5, busy.power_off, range(count // 20))
@@ -31,7 +31,7 @@ def test_p19_changes_arrive_soon_despite_loss_and_deaths(count):
     assert figures.false_deaths == 0
 
 
-def test_p19_a_change_among_many_actors_arrives_at_once_and_costs_only_its_difference():
+def test_p19_update_of_one_of_48_actors_spreads_at_once_as_a_small_delta():
     busy = BusyCluster(12, 1, rate=5, owners=range(3), actors=48)
     busy.cluster.run(6)
     figures = busy.measure(6)
@@ -39,7 +39,7 @@ def test_p19_a_change_among_many_actors_arrives_at_once_and_costs_only_its_diffe
     assert figures.mean_bytes_s <= 2000
 
 
-def test_p19_one_very_busy_owner_keeps_its_byte_budget_and_delays_no_probe():
+def test_p19_very_busy_node_stays_within_its_traffic_budget_and_causes_no_suspicion():
     busy = BusyCluster(100, 1, rate=200, owners=[0])
     busy.cluster.run(5)
     figures = busy.measure(15)
@@ -49,7 +49,7 @@ def test_p19_one_very_busy_owner_keeps_its_byte_budget_and_delays_no_probe():
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(200, marks=pytest.mark.big)])
-def test_p19_when_all_nodes_keep_changing_the_delay_grows_and_the_traffic_does_not(count):
+def test_p19_traffic_stays_bounded_when_all_nodes_publish_updates_constantly(count):
     busy = BusyCluster(count, 1, rate=5 * count)
     busy.cluster.run(count / 20)
     figures = busy.measure(count / 4, tail=count / 10)
@@ -87,7 +87,7 @@ def block_all_udp(cuts):
 
 
 @pytest.mark.parametrize(("fault", "seconds"), [(cut_one_pair, 3), (block_udp_of_the_owner, 10), (block_all_udp, 15)])
-def test_p19_the_changes_of_a_busy_owner_get_around_a_blocked_path(fault, seconds):
+def test_p19_updates_of_a_busy_node_arrive_although_a_link_or_udp_is_blocked(fault, seconds):
     busy = BusyCluster(12, 1, rate=5, owners=[0])
     fault(busy.cluster.partitions)
     figures = busy.measure(40, tail=2 * seconds)
@@ -95,7 +95,7 @@ def test_p19_the_changes_of_a_busy_owner_get_around_a_blocked_path(fault, second
     assert figures.false_deaths == 0
 
 
-def test_p19_a_section_that_exceeds_a_packet_arrives_although_it_keeps_changing():
+def test_p19_constantly_changing_data_larger_than_a_packet_reaches_every_node():
     cluster, chance = checks.rest(12, 1), Random(1)
     for _ in range(25):
         cluster.publish_directly(0, last := chance.randbytes(3000))
@@ -106,7 +106,7 @@ def test_p19_a_section_that_exceeds_a_packet_arrives_although_it_keeps_changing(
     assert cluster.run_until(lambda: held_everywhere(cluster, 0, b"small again"), 0.2)
 
 
-def test_p19_updates_that_a_partition_held_back_arrive_after_it():
+def test_p19_updates_made_during_a_partition_arrive_after_the_partition_heals():
     cluster = checks.rest(12, 1)
     cluster.partition(range(6), range(6, 12))
     cluster.run(60)
@@ -119,7 +119,7 @@ def test_p19_updates_that_a_partition_held_back_arrive_after_it():
     )
 
 
-def test_p19_the_first_update_after_a_restart_replaces_a_higher_version():
+def test_p19_first_update_after_a_restart_supersedes_higher_versions_of_the_previous_run():
     cluster = checks.rest(12, 1)
     cluster.seeds = [1]
     for number in range(5):

@@ -12,7 +12,7 @@ def test_p17_the_forgeries_of_a_hostile_member_have_no_lasting_effect(seed):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_p17_a_real_node_joins_a_table_that_is_full_of_invented_ones(seed):
+def test_p17_real_node_can_join_when_the_member_table_is_full_of_fake_members(seed):
     hostile.a_real_node_joins_a_full_table(seed)
 
 

@@ -61,7 +61,7 @@ def test_under_loss_and_restarts_each_job_runs_once_and_no_gpu_is_granted_twice(
 
 @large_clusters
 @pytest.mark.parametrize("shape", [{"gpus": 2}, {"gpus": 2, "copies": 2}], ids=["job", "group"])
-def test_the_user_who_holds_least_is_served_under_an_endless_stream(nodes, seed, shape):
+def test_user_with_the_fewest_resources_is_not_starved_by_a_stream_of_small_jobs(nodes, seed, shape):
     longest, chance = 10, random.Random(seed)
     lab = pinned(nodes, seed, 2, loss=0.02 * (seed % 2))
 
@@ -76,7 +76,7 @@ def test_the_user_who_holds_least_is_served_under_an_endless_stream(nodes, seed,
 
 
 @clusters
-def test_no_gpu_idles_while_a_waiter_fits_it_unless_it_is_kept(nodes, seed):
+def test_unreserved_gpu_never_stays_idle_while_a_waiting_job_fits(nodes, seed):
     chance, lab = random.Random(seed), pinned(nodes, seed, min(nodes, 4))
     stream(lab, 20, lambda: mixed_job(chance, nodes, 8))
     before, busy = set(), 0
@@ -100,7 +100,7 @@ def test_no_gpu_idles_while_a_waiter_fits_it_unless_it_is_kept(nodes, seed):
 
 @clusters
 @pytest.mark.parametrize("copies", [1, 2])
-def test_backfill_never_delays_the_first_waiter_if_all_limits_are_known(nodes, seed, copies):
+def test_backfill_never_delays_the_first_queued_job_if_all_jobs_have_time_limits(nodes, seed, copies):
     chance, lab, ends = random.Random(seed), Lab([4] * nodes, seed), []
     for node in lab.nodes:
         lengths = [chance.uniform(20, 40) for _ in range(3)] + [chance.uniform(1, 3) if len(ends) < 5 else 40]
@@ -118,7 +118,7 @@ def test_backfill_never_delays_the_first_waiter_if_all_limits_are_known(nodes, s
 
 
 @clusters
-def test_two_sweeps_share_the_cluster_and_a_newcomer_gets_the_next_gpu(nodes, seed):
+def test_two_users_share_the_gpus_evenly_and_a_new_user_gets_the_next_free_gpu(nodes, seed):
     chance, gpus = random.Random(seed), 2 * min(nodes, 10)
     lab = Lab([2] * (gpus // 2) + [0] * (nodes - gpus // 2) if nodes < 20 else [1] * gpus + [0] * (nodes - gpus), seed)
     stream(lab, 2 * gpus, lambda: Job("long", chance.uniform(8, 12), home=chance.randrange(min(nodes, 3))))
@@ -137,7 +137,7 @@ def test_two_sweeps_share_the_cluster_and_a_newcomer_gets_the_next_gpu(nodes, se
 
 
 @pytest.mark.parametrize("shape", [{"gpus": 2}, {"copies": 2}], ids=["job", "group"])
-def test_a_waiter_moves_on_when_its_guess_proves_wrong(shape):
+def test_waiting_job_moves_its_reservation_away_from_a_node_that_never_frees_up(shape):
     lab = Lab([2, 2])
     for seconds in (6, 7):
         lab.occupy(lab.nodes[1], Job("sweep", seconds))
@@ -151,7 +151,7 @@ def test_a_waiter_moves_on_when_its_guess_proves_wrong(shape):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_waiter_does_not_wander_between_nodes_whose_tasks_are_alike(seed):
+def test_large_job_starts_within_one_task_duration_when_all_nodes_run_similar_tasks(seed):
     chance, lab = random.Random(seed), Lab([4] * 4, seed, slow=10)
     for node in lab.nodes * 4:
         lab.occupy(node, Job("earlier", chance.uniform(0, 300)))
@@ -161,7 +161,7 @@ def test_a_waiter_does_not_wander_between_nodes_whose_tasks_are_alike(seed):
     assert lab.run(300, until=lambda: large.started)
 
 
-def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
+def test_large_job_is_not_starved_by_an_older_batch_of_small_jobs():
     lab = Lab([4])
     for number in range(40):
         lab.submit(Job("sweep", 10 + number % 4))
@@ -170,7 +170,7 @@ def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
     assert lab.run(13, until=lambda: large.started)
 
 
-def test_tickets_follow_the_room_among_more_nodes_than_a_place_has_tickets():
+def test_waiting_job_starts_on_a_freed_node_whose_wait_queue_it_had_not_joined():
     lab = Lab([1] * (MAX_WAIT_QUEUES + 6))
     running = {node: Job("others", 1e9) for node in lab.nodes}
     for node, other in running.items():
@@ -184,7 +184,7 @@ def test_tickets_follow_the_room_among_more_nodes_than_a_place_has_tickets():
     assert lab.run(3, until=lambda: job.started)
 
 
-def test_a_seed_decides_a_run():
+def test_same_random_seed_gives_the_same_job_starts_and_nodes():
     def starts():
         chance, lab = random.Random(1), Lab([2] * 3, 1, loss=0.05)
         stream(lab, 10, lambda: mixed_job(chance, 3, 2))
@@ -195,7 +195,7 @@ def test_a_seed_decides_a_run():
 
 
 @clusters
-def test_services_keep_their_gpus_through_crashes_while_jobs_wait(nodes, seed):
+def test_crashed_service_workers_get_their_gpus_back_ahead_of_waiting_jobs(nodes, seed):
     chance, lab = random.Random(seed), pinned(nodes, seed, min(nodes, 3), slow=4)
 
     def crashing_twice():
@@ -213,7 +213,7 @@ def test_services_keep_their_gpus_through_crashes_while_jobs_wait(nodes, seed):
 @pytest.mark.parametrize(
     ("seconds", "is_limited", "lives"), [(1, False, 1), (5, False, 3), (20, True, 1)], ids=["broken", "loop", "limit"]
 )
-def test_a_service_that_keeps_ending_takes_turns_with_a_sweep(seconds, is_limited, lives):
+def test_crash_looping_service_alternates_with_waiting_jobs_on_one_gpu(seconds, is_limited, lives):
     lab = Lab([1])
     Service(lab, "chat", 1, lambda: seconds, is_limited=is_limited)
     lab.run(0.1)
@@ -224,7 +224,7 @@ def test_a_service_that_keeps_ending_takes_turns_with_a_sweep(seconds, is_limite
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_large_job_reserves_behind_jobs_and_not_behind_a_service(seed):
+def test_large_job_does_not_reserve_gpus_on_a_node_that_runs_a_service(seed):
     chance, lab = random.Random(seed), Lab([4, 4], seed)
     service = Service(lab, "chat", 1)
     lab.run(1)
@@ -245,7 +245,7 @@ def test_a_worker_that_can_never_fit_blocks_no_other_service():
 
 
 @clusters
-def test_every_waiting_request_can_be_cancelled_and_leaves_nothing_behind(nodes, seed):
+def test_cancelled_waiting_requests_never_start_and_leave_no_queue_entries_or_claims(nodes, seed):
     """`integration/claims/test_bursts.py` cancels the requests that have not reached the wait queue yet."""
     chance, lab = random.Random(seed), pinned(nodes, seed, 2, loss=0.05, delay=0.02)
     cancelled = []

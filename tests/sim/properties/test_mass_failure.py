@@ -34,7 +34,7 @@ def test_p18_a_short_partition_gets_no_node_declared_dead(count, seconds):
 @pytest.mark.big
 @pytest.mark.parametrize("scene", [scenes.short_split, scenes.stalls, scenes.loss])
 @pytest.mark.parametrize("count", [100, 300])
-def test_the_roll_call_causes_no_more_false_positives_than_the_release_without_it(scene, count):
+def test_mass_failure_detection_adds_no_false_positives_compared_to_an_older_release(scene, count):
     released = scenes.released_tables()
     before, now, mixed = (
         scene(scenes.at_rest(count, 0, releases=releases))

@@ -11,7 +11,7 @@ CALM_SECONDS = 120
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_service_recovers_in_every_mode_and_keeps_its_promises_meanwhile(seed):
+def test_service_in_every_mode_keeps_its_invariants_and_recovers_from_random_faults(seed):
     world = ModesWorld(seed)
     world.run(30)
     world.run_faults(12)

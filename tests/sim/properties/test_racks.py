@@ -62,7 +62,7 @@ def update(world, digest):
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_starts_crashes_and_updates_keep_the_evenest_layout(seeds, rule):
+def test_workers_stay_evenly_spread_over_racks_after_a_crash_and_an_update(seeds, rule):
     for seed in seeds:
         world = any_world(seed, rule, stop_first=seed % 3 == 0)
         assert_evenest(world)
@@ -78,7 +78,7 @@ def test_starts_crashes_and_updates_keep_the_evenest_layout(seeds, rule):
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_after_any_faults_the_count_returns_and_an_update_restores_the_spread(seeds, rule):
+def test_replica_count_recovers_after_faults_and_an_update_restores_the_rack_spread(seeds, rule):
     for seed in seeds:
         world = any_world(seed, rule, drain_seconds=1.5)
         random_faults(world, 6, (*FAULTS, "update", "update", "compete", world.lose_a_rack, world.lose_a_rack))
@@ -91,7 +91,7 @@ def test_after_any_faults_the_count_returns_and_an_update_restores_the_spread(se
 
 
 @pytest.mark.parametrize(("rule", "during", "after"), [("spread", "bb", "bb"), ("anti_affinity", "b", "ab")])
-def test_a_standby_keeps_the_rule_when_the_active_supervisor_dies_with_its_rack(rule, during, after):
+def test_standby_supervisor_enforces_the_rack_rule_after_the_active_supervisors_rack_fails(rule, during, after):
     world = quiet(RackWorld(0, "abab", rule, slots=[2] * 4, count=2))
     world.cut_power("a", 60)
     world.run(25)
@@ -99,7 +99,7 @@ def test_a_standby_keeps_the_rule_when_the_active_supervisor_dies_with_its_rack(
     assert quiet(world).racks() == after, story(world)
 
 
-def test_a_lower_count_leaves_the_fullest_rack_and_then_the_least_preferred_node():
+def test_scale_down_stops_workers_in_the_fullest_rack_and_then_on_the_least_preferred_node():
     world = quiet(RackWorld(0, "aaab", "spread", slots=[1, 1, 1, 2], count=5, supervisors=1, preferred=[2]))
     world.count = 2
     update(world, "first")
@@ -110,7 +110,7 @@ def test_a_lower_count_leaves_the_fullest_rack_and_then_the_least_preferred_node
     ("rule", "racks", "after"),
     [("spread", "aaabc", "abc"), ("anti_affinity", "aaabc", "abc"), ("anti_affinity", "aaab", "ab")],
 )
-def test_an_update_can_bring_the_rule(rule, racks, after):
+def test_update_that_adds_a_spread_or_anti_affinity_rule_redistributes_the_workers(rule, racks, after):
     world = quiet(RackWorld(0, racks, rule, slots=[2] * len(racks), count=3, first="plain"))
     assert world.racks() == "aaa"
     world.fewest_serving = 3
@@ -119,7 +119,7 @@ def test_an_update_can_bring_the_rule(rule, racks, after):
     assert (set(world.digests()), world.fewest_serving) == ({"second"}, len(after)), story(world)
 
 
-def test_a_service_that_is_short_of_racks_can_be_updated_and_drained():
+def test_service_with_fewer_racks_than_replicas_can_be_updated_and_drained():
     world = quiet(RackWorld(0, "aab", "anti_affinity", slots=[2] * 3, count=3))
     world.fewest_serving = 2
     update(world, "second")
@@ -129,7 +129,7 @@ def test_a_service_that_is_short_of_racks_can_be_updated_and_drained():
     assert (quiet(world).racks(), drained.processes, world.fewest_serving) == ("ab", [], 2), story(world)
 
 
-def test_two_workers_that_a_partition_has_put_into_one_rack_become_one():
+def test_anti_affinity_stops_the_second_worker_in_a_rack_after_a_partition_heals():
     world = quiet(RackWorld(0, "aabb", "anti_affinity", slots=[1] * 4, count=3))
     world.split({"n0", "n2"})
     assert quiet(world).racks() == "aabb"
@@ -137,14 +137,14 @@ def test_two_workers_that_a_partition_has_put_into_one_rack_become_one():
     assert quiet(world).racks() == "ab", story(world)
 
 
-def test_an_update_goes_elsewhere_if_a_job_takes_the_freed_rack():
+def test_update_places_the_new_worker_in_another_rack_if_a_job_takes_the_freed_slot():
     world = quiet(RackWorld(0, "ab", "spread", slots=[3, 1], count=2))
     world.machines[1].is_taken = True
     update(world, "second")
     assert (world.racks(), world.digests()) == ("aa", ["second"] * 2), story(world)
 
 
-def test_a_queued_start_waits_for_another_rack():
+def test_worker_with_anti_affinity_waits_for_a_busy_rack_instead_of_sharing_a_rack():
     world = RackWorld(0, "ab", "anti_affinity", slots=[2, 1], count=2)
     world.compete(world.machines[1], 30)
     world.run(60)
@@ -159,14 +159,14 @@ def test_a_queued_start_waits_for_another_rack():
         ("anti_affinity", NodeGpu.GRAPHICS, "ab"),
     ],
 )
-def test_only_integrated_graphics_outweigh_a_spread_and_no_move_breaks_a_rule(rule, small, after):
+def test_spread_avoids_integrated_graphics_while_anti_affinity_is_always_enforced(rule, small, after):
     world = quiet(RackWorld(0, "aab", rule, slots=[1] * 3, count=2, gpus=[NodeGpu.FAST, NodeGpu.FAST, small]))
     update(world, "second")
     assert (world.racks(), world.moves) == (after, []), story(world)
 
 
 @pytest.mark.parametrize("stop_first", [False, True])
-def test_a_model_moves_to_a_gpu_in_its_own_rack(stop_first):
+def test_anti_affinity_lets_a_worker_migrate_to_a_gpu_node_in_its_own_rack(stop_first):
     world = RackWorld(0, "aba", "anti_affinity", slots=[1, 1, 2], count=2, without_gpu=[0, 1], stop_first=stop_first)
     world.power_off(world.machines[2])
     quiet(world).power_on(world.machines[2])

@@ -76,13 +76,13 @@ def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable
     ("count", "loss", "seconds"),
     [(2, 0.2, 600.0), pytest.param(32, 0.1, 300.0, marks=pytest.mark.big), (64, 0.2, 120.0)],
 )
-def test_loss_makes_nobody_unreachable(count, loss, seconds):
+def test_packet_loss_gets_no_node_marked_unreachable(count, loss, seconds):
     cluster = checks.rest(count, 4, network=Network(loss=loss))
     cluster.run(seconds)
     assert cluster.reachability == []
 
 
-def test_crashes_and_stalls_make_nobody_unreachable():
+def test_crashes_and_stalls_get_no_node_marked_unreachable():
     cluster = checks.rest(50, 2)
     cluster.run(30.0)
     for index in range(10, 50):

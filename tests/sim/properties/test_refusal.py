@@ -24,7 +24,7 @@ def test_p15_with_a_refused_timeout_of_0_a_killed_agent_gets_the_normal_suspicio
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_a_machine_that_sends_nothing_is_dead_only_after_the_normal_suspicion(seed):
+def test_silent_machine_is_declared_dead_only_after_the_full_suspicion_timeout(seed):
     refusal.silent_machine_gets_the_full_suspicion(seed)
 
 

@@ -51,10 +51,10 @@ def test_p4_tables_converge_after_random_faults_with_more_seeds(seed):
 
 
 @pytest.mark.parametrize("seed", range(1))
-def test_p12_leave_is_known_everywhere(seed):
+def test_p12_graceful_leave_reaches_the_other_nodes(seed):
     checks.leave_is_known(seed)
 
 
 @pytest.mark.big
-def test_p12_leave_is_known_everywhere_among_1000():
+def test_p12_graceful_leave_reaches_the_other_nodes_in_a_cluster_of_1000():
     checks.leave_is_known(1, count=1000)

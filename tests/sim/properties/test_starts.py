@@ -68,19 +68,19 @@ def lost_turn(seed, **how):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_a_service_with_free_capacity_reaches_its_count_without_waiting_for_a_start_time(seeds):
+def test_service_with_free_capacity_reaches_its_replica_count_without_a_start_timeout(seeds):
     for seed in seeds:
         log = stall(seed)
         assert not log, log
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_a_queued_start_keeps_its_turn_when_workers_return(seeds):
+def test_queued_worker_start_keeps_its_queue_position_when_lost_workers_return(seeds):
     for seed in seeds:
         log = lost_turn(seed)
         assert not log, log
 
 
 @pytest.mark.parametrize("episode", [stall, lost_turn])
-def test_the_episodes_defeat_a_supervisor_that_must_guess(episode):
+def test_start_race_scenarios_reproduce_the_bugs_with_the_old_job_queue(episode):
     assert any(episode(seed, has_old_queue=True) for seed in QUICK)

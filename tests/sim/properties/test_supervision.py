@@ -30,7 +30,7 @@ def any_cluster(seed):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_the_count_returns_after_any_faults_and_only_a_surplus_is_stopped(seeds):
+def test_replica_count_recovers_after_random_faults_and_only_surplus_workers_are_stopped(seeds):
     ends = 0
     for seed in seeds:
         world = settled(seed, **any_cluster(seed))
@@ -46,7 +46,7 @@ def test_the_count_returns_after_any_faults_and_only_a_surplus_is_stopped(seeds)
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_agents_that_restart_within_10_s_start_and_stop_nothing(seeds):
+def test_agents_that_restart_within_10_s_cause_no_worker_starts_or_stops(seeds):
     for seed in seeds[::3]:
         world = settled(seed, **any_cluster(seed))
         before = len(world.starts), len(world.ended)
@@ -58,13 +58,13 @@ def test_agents_that_restart_within_10_s_start_and_stop_nothing(seeds):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_supervisors_that_begin_together_start_the_count_once_and_spread_it(seed):
+def test_supervisors_launched_together_start_no_extra_workers_and_spread_them_evenly(seed):
     world = settled(seed, supervisors=3, count=8, slots=[4] * 4)
     assert (len(world.starts), set(world.spread().values())) == (8, {2}), story(seed, world)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_side_of_a_partition_keeps_the_count_and_the_heal_stops_the_surplus(seed):
+def test_each_side_of_a_partition_runs_all_replicas_and_the_surplus_stops_after_healing(seed):
     world = settled(seed)
     world.split({"n0", "n2", "n4"})
     world.run(20)
@@ -75,7 +75,7 @@ def test_each_side_of_a_partition_keeps_the_count_and_the_heal_stops_the_surplus
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_drain_never_leaves_fewer_serving(seed):
+def test_node_drain_never_reduces_the_number_of_serving_workers(seed):
     world = settled(seed)
     drained = next(machine for machine in world.machines if machine.processes)
     world.drain(drained)
@@ -85,7 +85,7 @@ def test_a_drain_never_leaves_fewer_serving(seed):
     assert (drained.processes, len(world.ready())) == ([], 3), story(seed, world)
 
 
-def test_a_command_that_fails_everywhere_is_tried_seldom_also_in_a_large_cluster():
+def test_command_that_fails_on_all_100_nodes_is_retried_with_backoff():
     world = World(0, slots=[1] * 100, supervisors=1)
     for machine in world.machines:
         machine.is_broken = True
@@ -93,7 +93,7 @@ def test_a_command_that_fails_everywhere_is_tried_seldom_also_in_a_large_cluster
     assert 10 < len(world.starts) < 40
 
 
-def test_a_broken_node_with_capacity_does_not_keep_the_workers_from_a_busy_one():
+def test_worker_queues_for_a_busy_node_when_the_only_free_node_is_broken():
     world = World(0, slots=[1, 1], count=1, supervisors=1)
     broken, busy = world.machines
     broken.is_broken = busy.is_taken = True
@@ -122,7 +122,7 @@ def run_until_quiet(world):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_slow_workers_under_overload_and_competition_are_stopped_only_as_a_surplus(seeds):
+def test_only_surplus_workers_are_stopped_under_overload_and_competing_jobs(seeds):
     for seed in seeds[::2]:
         world = settled(seed, **small_cluster(seed))
         random_faults(world, 8, (*FAULTS, "overload", "overload", "broken", "compete", "compete"))
@@ -132,7 +132,7 @@ def test_slow_workers_under_overload_and_competition_are_stopped_only_as_a_surpl
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_updates_under_faults_end_at_one_revision(seeds):
+def test_rolling_updates_under_faults_converge_on_the_latest_revision(seeds):
     given_up = 0
     for seed in seeds:
         world = settled(seed, **small_cluster(seed))
@@ -147,7 +147,7 @@ def test_updates_under_faults_end_at_one_revision(seeds):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_updates_that_overtake_each_other_take_at_most_one_serving_worker_away(seeds):
+def test_overlapping_rolling_updates_make_at_most_one_worker_unavailable(seeds):
     for seed in seeds[::2]:
         world = settled(seed, **small_cluster(seed))
         random_faults(world, 4, ["update"])
@@ -157,14 +157,14 @@ def test_updates_that_overtake_each_other_take_at_most_one_serving_worker_away(s
 
 
 @pytest.mark.parametrize(("digest", "kept"), [("second", "second"), ("broken", "first")])
-def test_an_update_with_spare_capacity_takes_none_away(digest, kept):
+def test_rolling_update_with_spare_capacity_keeps_all_replicas_serving(digest, kept):
     world = settled(0, slots=[1] * 4, drain_seconds=40)
     world.install(world.machines[1], digest)
     run_until_quiet(world)
     assert (world.fewest_serving, world.digests()) == (3, [kept] * 3), story(0, world)
 
 
-def test_an_overload_beyond_the_health_time_costs_one_worker():
+def test_overload_longer_than_the_health_timeout_replaces_only_one_worker():
     world = settled(0, slots=[1] * 3, load_seconds=(100, 120))
     world.overload(world.listed(), 200)
     world.run(400)
@@ -177,7 +177,7 @@ def test_workers_with_a_time_limit_are_replaced_in_advance_through_one_spare_slo
     assert (world.fewest_serving, len(world.ended) > 10) == (3, True), story(0, world)
 
 
-def test_the_survivor_of_two_machines_takes_over():
+def test_surviving_machine_runs_both_workers_after_the_other_machine_loses_power():
     world = settled(0, slots=[2, 2], count=2)
     world.power_off(world.machines[0])
     world.run(25)
@@ -208,7 +208,7 @@ def assert_no_gpu_is_left_idle(seed, world):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_after_any_order_of_booting_a_model_moves_to_the_free_gpus_and_never_serves_less(seeds):
+def test_workers_migrate_to_free_gpus_without_downtime_in_any_boot_order(seeds):
     moves = 0
     for seed in seeds[::4]:
         world = booted(seed)
@@ -224,7 +224,7 @@ def test_after_any_order_of_booting_a_model_moves_to_the_free_gpus_and_never_ser
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_a_gpu_node_that_comes_and_goes_among_other_faults_gets_the_model_in_few_moves(seeds):
+def test_flapping_gpu_node_causes_a_bounded_number_of_worker_migrations(seeds):
     for seed in seeds[::8]:
         world, returns = booted(seed), 3
         fickle = world.chance.choice(gpu_nodes(world))
@@ -241,7 +241,7 @@ def test_a_gpu_node_that_comes_and_goes_among_other_faults_gets_the_model_in_few
         assert len(world.moves) <= (1 + 2 * returns) * world.count, story(seed, world)
 
 
-def test_a_gpu_on_which_the_model_fails_is_tried_ever_more_rarely_and_one_with_waiters_never():
+def test_migration_backs_off_from_a_failing_gpu_and_skips_a_gpu_with_waiting_jobs():
     world = World(0, slots=[1] * 3, count=1, without_gpu=[0], is_off=True)
     desk, broken, awaited = world.machines
     broken.is_broken = awaited.has_waiters = True
@@ -259,7 +259,7 @@ def test_a_gpu_on_which_the_model_fails_is_tried_ever_more_rarely_and_one_with_w
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_sleeping_changes_no_decision_and_delays_none(seeds):
+def test_event_driven_supervisor_makes_the_same_decisions_as_a_polling_supervisor(seeds):
     for seed in seeds[::11]:
         cluster = any_cluster(seed) | {"without_gpu": range(seed % 4)}
         sleeping, polling = worlds = [World(seed, sleeps=sleeps, **cluster) for sleeps in (True, False)]

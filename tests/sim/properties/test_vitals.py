@@ -44,7 +44,7 @@ def seconds_to_spread(cluster, index):
     return cluster.now - began
 
 
-def test_an_idle_small_cluster_sends_no_more_than_one_that_relays_nothing():
+def test_relaying_load_reports_adds_at_most_2_percent_traffic_in_an_idle_small_cluster():
     sent, floor = (
         sum(bytes_out for bytes_out, _, _ in traffic(sampling(16, 1, settings=settings), 60.0))
         for settings in (Settings.lan(), Settings.lan(vitals_budget=0))
@@ -52,7 +52,7 @@ def test_an_idle_small_cluster_sends_no_more_than_one_that_relays_nothing():
     assert sent <= 1.02 * floor
 
 
-def test_a_change_of_load_is_still_relayed():
+def test_load_change_is_still_relayed_to_16_nodes_in_a_median_of_under_5_s():
     cluster = sampling(16, 2)
     times = sorted(seconds_to_spread(cluster, index) for index in range(15))
     assert times[7] < 5.0, "without relays it takes most of a probe round of 32 s"
@@ -84,7 +84,7 @@ def loss(cluster):
         loss,
     ],
 )
-def test_vitals_never_become_stale_in_the_largest_cluster_that_does_not_relay_them(fault):
+def test_load_reports_never_become_stale_among_20_nodes_despite_link_faults(fault):
     cluster = sampling(20, 3)
     fault(cluster)
     assert oldest(cluster, 200) < STALE_AFTER_SECONDS

@@ -84,7 +84,7 @@ async def test_only_about_two_of_nine_members_keep_pinging_a_long_dead_machine(l
 
 @pytest.mark.parametrize("is_power_cut", [False, True])
 @scene
-async def test_machines_that_have_all_moved_meet_by_name(lab, is_power_cut):
+async def test_machines_that_all_changed_their_address_rejoin_by_host_name(lab, is_power_cut):
     lab.resolves_names = True
     machines = await lab.add("desk", "box")
     for number, machine in enumerate(machines, 41):
@@ -111,7 +111,7 @@ async def test_many_ipv6_addresses_of_a_name_do_not_hide_its_ipv4_address(lab):
 
 
 @scene
-async def test_only_a_lone_agent_that_has_moved_looks_up_its_peers_names_with_a_backoff(lab):
+async def test_agent_resolves_peer_names_with_backoff_only_when_alone_at_a_new_address(lab):
     desk, box = await lab.add("desk", "box")
     await box.lose_power()
     await trio.sleep(2 * MINUTE)
@@ -144,7 +144,7 @@ async def test_a_key_rotation_waits_for_an_absent_machine_until_it_returns(lab):
 
 
 @scene
-async def test_a_locked_out_machine_is_named_gets_nothing_with_its_old_key_and_returns_with_the_new_one(lab):
+async def test_machine_locked_out_by_a_key_rotation_is_reported_and_rejoins_with_the_new_key(lab):
     desk, box = await lab.add("desk", "box")
     await box.shut_down()
     await lab.skip(3 * DAY)
@@ -180,7 +180,7 @@ async def test_a_key_rotation_lists_a_locked_out_machine_by_address_if_its_name_
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("host", "awaited"), [("192.0.2.2", []), ("192.0.2.42", ["box"])])
 @scene
-async def test_a_new_id_replaces_a_machine_only_at_the_same_address(lab, restarts, host, awaited):
+async def test_reinstalled_machine_supersedes_its_old_node_id_only_at_the_same_address(lab, restarts, host, awaited):
     desk, box = await lab.add("desk", "box")
     await box.shut_down()
     if restarts:
@@ -222,7 +222,7 @@ async def test_restarts_do_not_extend_the_week_for_which_a_dead_machine_is_await
 
 
 @scene
-async def test_a_power_cut_does_not_undo_the_forget_of_the_only_peer(lab):
+async def test_forgotten_peer_stays_forgotten_after_a_power_cut(lab):
     desk, sold = await lab.add("desk", "sold")
     await sold.shut_down()
     await desk.call("forget", node="sold")
@@ -233,7 +233,7 @@ async def test_a_power_cut_does_not_undo_the_forget_of_the_only_peer(lab):
 
 @pytest.mark.parametrize("state", ["dead", "long dead", "missed by one", "missed by all"])
 @scene
-async def test_a_forget_is_on_all_disks_within_seconds(lab, state):
+async def test_forget_removes_a_node_from_the_stored_peers_of_all_agents_within_seconds(lab, state):
     desk, other, sold = await lab.add("desk", "other", "sold")
     await sold.lose_power()
     await trio.sleep(MINUTE)
@@ -265,7 +265,7 @@ async def test_a_key_rotation_names_but_does_not_await_a_machine_reported_to_hav
 
 
 @scene
-async def test_another_thread_can_ask_about_absent_machines_as_with_an_embedded_agent(lab):
+async def test_absent_machines_can_be_queried_from_another_thread(lab):
     desk, dead, left = await lab.add("desk", "dead", "left")
     await dead.lose_power()
     await left.shut_down()

@@ -45,7 +45,7 @@ def test_a_seed_without_an_address_is_looked_up_again_after_another_node_joined(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_other_seeds_are_looked_up_again_by_a_node_that_is_a_seed(seed):
+def test_seed_node_joins_the_other_seeds_once_their_names_resolve(seed):
     """All machines have the same list of seeds, but at the start each can resolve only its own name."""
     cluster = Cluster(3, Settings.lan(), seed=seed)
     cluster.resolve = lambda machine: [machine.address]

@@ -36,7 +36,7 @@ def test_nodes_that_start_together_without_tcp_converge(seed, loss):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_never_met_find_each_other_by_datagrams_alone(seed):
+def test_separately_started_cluster_halves_merge_over_udp_alone(seed):
     cluster = built(8, seed)
     cluster.resolve = lambda machine: [cluster.machines[4 * (machine.index // 4)].address]
     cluster.start(within=0.5)
@@ -47,7 +47,7 @@ def test_halves_that_never_met_find_each_other_by_datagrams_alone(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_forgot_each_other_find_each_other_by_datagrams_alone(seed):
+def test_halves_that_forgot_each_other_in_a_long_partition_merge_over_udp_alone(seed):
     cluster = grown(6, seed, reap_after=60.0, forget_after=120.0)
     cluster.seeds = [0, 3]
     for machine in cluster.machines:

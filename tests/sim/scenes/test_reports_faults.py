@@ -142,7 +142,7 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
 
 
 @pytest.mark.parametrize("restarts", [500, pytest.param(10_000, marks=pytest.mark.big)])
-def test_foca_31_many_restarts_of_one_node_are_one_row(restarts):
+def test_foca_31_node_that_restarts_many_times_keeps_one_member_table_entry(restarts):
     cluster = checks.rest(4, 1)
     cluster.recorded_kinds = frozenset()
     for _ in range(restarts):

@@ -79,7 +79,7 @@ def test_the_last_node_after_a_leave_is_not_isolated():
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.0, marks=pytest.mark.big), 0.1])
-def test_of_many_that_leave_at_once_all_are_known_to_have_left(loss):
+def test_all_19_nodes_that_leave_simultaneously_are_shown_as_left(loss):
     for seed in range(20):
         cluster = Cluster(20, Settings.local(), seed=seed, network=Network(loss=loss))
         cluster.start(within=1.0)

@@ -57,7 +57,7 @@ def test_seeds_that_come_up_late_are_found():
     assert cluster.run_until(cluster.is_converged, 20.0)
 
 
-def test_a_cluster_that_went_down_comes_up_without_seeds():
+def test_cluster_converges_without_seeds_after_all_nodes_crash_and_restart():
     cluster = started(8, 3)
     assert cluster.run_until(cluster.is_converged, 5.0)
     cluster.seeds = []

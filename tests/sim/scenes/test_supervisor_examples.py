@@ -26,7 +26,7 @@ def times(world, *texts):
     return [each - found[0] for each in found]
 
 
-def test_decisions_a_node_dies_and_returns_and_another_drains():
+def test_supervisor_replaces_workers_of_dead_or_draining_nodes_and_stops_the_surplus():
     world = settled(slots=(0, 1, 1, 1), count=2, supervisors=1)
     world.split({"n2"})
     world.run(30)
@@ -42,7 +42,7 @@ def test_decisions_a_node_dies_and_returns_and_another_drains():
     assert times(world, "on n3 is ready", "on n1: its node is draining") == [0, 2]
 
 
-def test_isolation_a_cut_cable():
+def test_isolated_supervisor_pauses_and_then_manages_only_its_own_node():
     world = settled(slots=(2, 1), count=2, supervisors=1)
     world.split({"n0"})
     world.run(60)
@@ -56,7 +56,7 @@ def test_isolation_a_cut_cable():
     ("digest", "end"),
     [("broken", "n0: keeps 2 workers running"), ("good", "n0: this command is outdated by revision 1, so it only")],
 )
-def test_roles_a_hung_supervisor_and_then_an_update(digest, end):
+def test_standby_takes_over_from_a_hung_supervisor_after_30_s(digest, end):
     world = settled(slots=(1, 1, 1, 1), count=2, supervisors=1)
     first, second, third, _ = world.machines
     second.supervises = third.supervises = True
@@ -77,7 +77,7 @@ def test_roles_a_hung_supervisor_and_then_an_update(digest, end):
     assert "the supervisor on n0 is active" in [line for line in world.log if " n1: " in line and "stands" in line][-1]
 
 
-def test_rollout_without_spare_capacity():
+def test_rolling_update_without_spare_capacity_stops_each_old_worker_first():
     world = settled(slots=(1, 1), count=2, supervisors=1)
     world.install(world.machines[0], "good")
     world.run(60)
@@ -86,7 +86,7 @@ def test_rollout_without_spare_capacity():
     times(world, "the update to revision 1 is done")
 
 
-def test_fallback_an_update_keeps_the_card():
+def test_updated_worker_stays_on_the_fast_gpu_instead_of_integrated_graphics():
     world = settled(**CARD_AND_GRAPHICS)
     world.install(world.machines[0], "good")
     world.run(40)
@@ -95,7 +95,7 @@ def test_fallback_an_update_keeps_the_card():
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-def test_moves_a_job_leaves_the_card(is_broken):
+def test_worker_migrates_to_the_fast_gpu_30_s_after_a_job_frees_the_gpu(is_broken):
     world = World(1, load_seconds=(5, 5), **CARD_AND_GRAPHICS)
     box = world.machines[0]
     box.is_taken = True

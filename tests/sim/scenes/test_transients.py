@@ -49,7 +49,7 @@ def test_a_node_that_is_cut_off_from_a_transient_and_a_permanent_peer_stays_isol
 
 @pytest.mark.parametrize("seconds", [90, 4000])
 @pytest.mark.parametrize("has_seed", [True, False])
-def test_a_node_that_was_cut_off_returns_with_its_sections(seconds, has_seed):
+def test_transient_node_rejoins_with_its_published_data_after_a_partition(seconds, has_seed):
     cluster = lasting(1)
     one, other = start_transient(cluster), start_transient(cluster)
     if not has_seed:
@@ -64,7 +64,7 @@ def test_a_node_that_was_cut_off_returns_with_its_sections(seconds, has_seed):
     assert cluster.section_seen_by(one, other).payload == cluster.section_seen_by(other, one).payload == b"its record"
 
 
-def test_a_dead_node_that_withdrew_a_forged_transient_mark_is_not_forgotten_early():
+def test_dead_node_that_refuted_a_forged_transient_flag_is_not_forgotten_early():
     cluster = lasting(2)
     cluster.publish(1, b"", SectionKind.TRANSIENT)  # the answer of a node to a section that it never published
     cluster.run(3)

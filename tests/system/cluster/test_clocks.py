@@ -59,7 +59,7 @@ def sorted_items(told):
     return dict(sorted(told.items()))
 
 
-def test_failures_and_runs_mean_the_same_on_nodes_whose_clocks_are_years_apart(agents, clock, eventually, shoal):
+def test_failure_and_run_history_agrees_between_nodes_whose_clocks_are_years_apart(agents, clock, eventually, shoal):
     right = agents("right").start().ready()
     seeds = {"gossip": {"seeds": [right.address]}}
     future, past = agents("future", **seeds), agents("past", **seeds)
@@ -94,7 +94,7 @@ def test_failures_and_runs_mean_the_same_on_nodes_whose_clocks_are_years_apart(a
         assert "compared with its peers" in found["what"], says
 
 
-def test_a_clock_that_is_set_while_the_agent_runs_moves_nothing(agents, clock, eventually, shoal):
+def test_wall_clock_jump_does_not_change_when_recorded_failures_expire(agents, clock, eventually, shoal):
     one = agents("one").start().ready()
     two = agents("two", gossip={"seeds": [one.address]})
     wrong = clock("two")

@@ -58,7 +58,7 @@ def nodes(agents, free_port, joined, eventually):
 
 
 @pytest.mark.parametrize("victim", [pytest.param("desk", marks=pytest.mark.long), "a"])
-def test_one_claim_outlives_an_orderly_stop_after_each_call(nodes, eventually, victim):
+def test_claim_survives_an_agent_sigterm_right_after_the_claim_and_renew_calls(nodes, eventually, victim):
     """`kill_steps.py` and `kill_forwarder.py` do this with SIGKILL."""
     dying = nodes[victim]
 
@@ -86,7 +86,7 @@ def test_one_claim_outlives_an_orderly_stop_after_each_call(nodes, eventually, v
     "number", [pytest.param(signal.SIGKILL, id="kill"), pytest.param(signal.SIGTERM, id="term", marks=pytest.mark.long)]
 )
 @pytest.mark.parametrize("victim", ["desk", pytest.param("a", marks=pytest.mark.long)])
-def test_the_group_is_served_and_nothing_else_is_lost(nodes, eventually, victim, number):
+def test_gang_claim_is_granted_and_other_claims_survive_an_agent_kill_at_each_step(nodes, eventually, victim, number):
     desk, dying = nodes["desk"], nodes[victim]
 
     def held():

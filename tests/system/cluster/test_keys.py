@@ -47,7 +47,7 @@ def installed(agent):
     return {key["id"]: (key["have"], key["using"]) for key in agent.call("keys_list")["keys"]}
 
 
-def test_a_sealed_cluster_converges_and_shows_one_key_everywhere(sealed, eventually, shoal):
+def test_encrypted_cluster_converges_and_every_node_shows_the_same_key(sealed, eventually, shoal):
     agents = sealed("one", "two", "three")
     for agent in agents:
         eventually(lambda agent=agent: installed(agent) == {ID[OLD]: (3, 3)}, "reports of all three")
@@ -102,7 +102,7 @@ def test_nodes_with_another_key_or_none_are_kept_out_counted_and_logged(sealed, 
         (None, "", "is not a regular file"),
     ],
 )
-def test_a_key_file_that_cannot_be_trusted_stops_the_start(directory, shoal, mode, text, says):
+def test_agent_refuses_to_start_with_an_insecure_or_malformed_key_file(directory, shoal, mode, text, says):
     path = directory / "bad.key"
     if mode is None:
         os.mkfifo(path, 0o600)
@@ -129,7 +129,7 @@ def test_a_key_file_of_another_user_is_refused(directory, shoal, key_file):
     assert f"the key file {path} belongs to user 12345" in done.stderr
 
 
-def test_the_credential_of_the_service_manager_is_the_key_file(agents, directory, eventually, shoal):
+def test_agent_reads_its_gossip_key_from_the_systemd_credentials_directory(agents, directory, eventually, shoal):
     credentials = directory / "credentials"
     credentials.mkdir()
     (credentials / "gossip.key").write_text(OLD)
@@ -143,7 +143,7 @@ def test_the_credential_of_the_service_manager_is_the_key_file(agents, directory
     assert done.returncode == 78
 
 
-def test_an_address_that_others_reach_needs_a_key_or_allow_plaintext(shoal, agents, directory, key_file, eventually):
+def test_non_loopback_bind_address_requires_a_key_or_allow_plaintext(shoal, agents, directory, key_file, eventually):
     flags = ("--bind", "192.0.2.1:7931", "--socket", directory / "x.sock")
     done = shoal("run", *flags)
     assert done.returncode == 78
@@ -185,7 +185,9 @@ def marks(agent):
     return {name: (row.get("labels") or {}).get("mark") for name, row in agent.rows().items()}
 
 
-def test_a_key_is_rotated_under_load_and_nobody_notices(sealed, eventually, shoal, watch, key_file):
+def test_key_rotation_under_load_gets_no_node_suspected_and_no_packet_refused(
+    sealed, eventually, shoal, watch, key_file
+):
     # On a busy machine, an agent misses the quick probes of `local`, above all while its first answers import code.
     agents = sealed("one", "two", "three", "four", "five", profile="lan")
     load = Load(agents)
@@ -275,7 +277,7 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     assert f"key {ID[NEW]} is the only key in the cluster (3 nodes)" in done.stdout
 
 
-def test_a_rotation_first_names_whom_it_locks_out_and_ends_with_the_way_back(sealed, eventually, shoal, key_file):
+def test_key_rotation_lists_the_locked_out_nodes_and_explains_how_they_can_rejoin(sealed, eventually, shoal, key_file):
     one, two, off = sealed("one", "two", "off")
     address = off.address
     assert (off.stop(), two.stop()) == (0, 0)
@@ -289,7 +291,7 @@ def test_a_rotation_first_names_whom_it_locks_out_and_ends_with_the_way_back(sea
     assert "put the new key into its gossip.key_file" in last
 
 
-def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal, key_file):
+def test_doctor_reports_the_key_mismatch_on_a_node_that_missed_a_key_rotation(sealed, eventually, shoal, key_file):
     one, two, three = sealed("one", "two", "three")
     eventually((three.state / "peers.json").exists, "the addresses of the others on disk")
     three.kill()
@@ -318,7 +320,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
 
 
 @pytest.mark.long
-def test_two_nodes_that_missed_a_rotation_together_say_so(sealed, eventually):
+def test_doctor_reports_the_key_mismatch_when_two_nodes_missed_a_rotation_together(sealed, eventually):
     """They find each other, so neither is alone. Their doctor once said that the key agrees with the peers'."""
     one, two, three = sealed("one", "two", "three")
     peers = three.state / "peers.json"
@@ -333,7 +335,7 @@ def test_two_nodes_that_missed_a_rotation_together_say_so(sealed, eventually):
     assert found["what"] == f"an agent with another key or cluster name is at {one.address}"
 
 
-def test_an_interrupted_rotation_says_how_far_it_came(sealed, shoal, key_file, eventually):
+def test_interrupted_key_rotation_prints_its_progress_and_how_to_resume(sealed, shoal, key_file, eventually):
     one, two = sealed("one", "two")
     two.kill()
     eventually(lambda: one.states()["two"] == "dead", "two to be shown as dead")
@@ -382,7 +384,7 @@ def test_single_key_steps_that_would_cut_off_nodes_are_refused(sealed, eventuall
     assert one.status()["encryption"] == f"key {ID[NEW]}"
 
 
-def test_an_agent_with_stored_keys_does_not_go_on_in_plaintext(sealed, shoal, agents):
+def test_agent_with_stored_keys_refuses_to_start_without_a_key_file(sealed, shoal, agents):
     (one,) = sealed("one")
     assert one.stop() == 0
     one.configure({})
@@ -391,7 +393,7 @@ def test_an_agent_with_stored_keys_does_not_go_on_in_plaintext(sealed, shoal, ag
     assert "keys.json holds the keys of this agent, and gossip.key_file is not set" in done.stderr
 
 
-def test_an_agent_without_a_key_says_so(agents, shoal, key_file):
+def test_keys_list_fails_on_an_agent_without_an_encryption_key(agents, shoal, key_file):
     one = agents("one").start().ready()
     done = shoal("keys", "list", agent=one)
     assert done.returncode == 5
@@ -399,7 +401,7 @@ def test_an_agent_without_a_key_says_so(agents, shoal, key_file):
     assert one.status().get("encryption") is None
 
 
-def test_a_key_is_made_without_an_agent(shoal, directory):
+def test_keys_gen_creates_a_32_byte_key_without_a_running_agent(shoal, directory):
     made = shoal("keys", "gen").stdout
     assert len(base64.b64decode(made.strip(), validate=True)) == 32
     path = directory / "made.key"
@@ -428,7 +430,7 @@ print("cryptography" in sys.modules)
 
 
 @pytest.mark.long
-def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(sealed, eventually, shoal):
+def test_old_key_cannot_be_removed_while_nodes_absent_since_a_cluster_restart_need_it(sealed, eventually, shoal):
     """After a restart of the others, a rotation once ended with "the only key in the cluster (2 nodes)"."""
     agents = one, _, _ = sealed("one", "two", "three")
     eventually(lambda: installed(one) == {ID[OLD]: (3, 3)}, "the reports of the others")
@@ -447,7 +449,7 @@ def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(seale
     assert shoal("keys", "remove", ID[OLD], agent=one).returncode == 0
 
 
-def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
+def test_keyring_with_a_far_higher_epoch_is_refused_until_an_operator_accepts_its_sender(
     sealed, agents, key_file, eventually, shoal
 ):
     """A forger and the last node of an old cluster send the same. Only the operator knows which one it is."""
@@ -470,7 +472,7 @@ def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
     assert "refuses" not in shoal("doctor", agent=one).stdout
 
 
-def test_the_alarm_about_a_refused_document_names_its_sender_and_ends_with_it(sealed, eventually, shoal):
+def test_doctor_names_the_sender_of_a_refused_keyring_until_that_node_is_forgotten(sealed, eventually, shoal):
     (one,), (other,) = sealed("one"), sealed("other")
     other.call("keys_install", {"key": NEW})
     for key in (NEW, OLD) * (MAX_EPOCH_STEP // 2):

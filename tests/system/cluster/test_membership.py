@@ -12,7 +12,7 @@ STOP_SECONDS = 5.0
 ACCOMPANYING = ("address", "record", "schedule", "engines", "history", "suspected", "refuted")
 
 
-def test_three_agents_converge_and_answer(agents, shoal):
+def test_three_agents_form_a_cluster_and_answer_find_queries(agents, shoal):
     one = agents("one", labels={"region": "us", "gpu_nvidia": True, "gpu_vram_mb": 24564}).start().ready()
     seeds = {"seeds": [one.address]}
     agents("two", gossip=seeds, labels={"region": "us"}).start()
@@ -29,14 +29,14 @@ def test_three_agents_converge_and_answer(agents, shoal):
     assert "3 nodes known" in done.stderr
 
 
-def test_wait_reports_a_timeout(agents, shoal):
+def test_wait_exits_with_75_when_too_few_members_join_before_the_timeout(agents, shoal):
     one = agents("one").start().ready()
     done = shoal("wait", "--members", "3", "--timeout", "0.3s", agent=one)
     assert done.returncode == 75
     assert "3 nodes" in done.stderr
 
 
-def test_a_stopped_agent_has_left_and_never_failed(cluster, watch, eventually):
+def test_agent_stopped_by_a_signal_is_shown_as_left_and_never_as_failed(cluster, watch, eventually):
     one, *leaving = cluster("one", "two", "three")
     seen = watch(one)
     ids = {agent.name: agent.node_id for agent in leaving}
@@ -52,7 +52,7 @@ def test_a_stopped_agent_has_left_and_never_failed(cluster, watch, eventually):
         assert eventually(lambda node_id=node_id: seen.kinds(node_id), "the watcher's event") == ["left"], name
 
 
-def test_the_leave_command_ends_the_agent(cluster, shoal, eventually):
+def test_leave_command_makes_the_agent_leave_the_cluster_and_exit(cluster, shoal, eventually):
     one, two = cluster("one", "two")
     done = shoal("leave", agent=two)
     assert (done.returncode, done.stderr) == (0, "")
@@ -60,7 +60,7 @@ def test_the_leave_command_ends_the_agent(cluster, shoal, eventually):
     eventually(lambda: one.states() == {"one": "alive", "two": "left"})
 
 
-def test_a_client_that_goes_in_the_middle_of_a_leave_leaves_no_agent_behind(cluster, eventually):
+def test_agent_exits_even_if_the_client_disconnects_during_the_leave_call(cluster, eventually):
     one, two = cluster("one", "two")
     connection = ClientConnection(str(two.socket), 10.0)
     connection._send_request("leave", {}, 10.0)
@@ -70,14 +70,14 @@ def test_a_client_that_goes_in_the_middle_of_a_leave_leaves_no_agent_behind(clus
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_while_it_starts_ends_it_quietly(agents, number, eventually):
+def test_signal_during_startup_makes_the_agent_exit_with_0_and_no_traceback(agents, number, eventually):
     agent = agents("one", node={"state_dir": ""}).start()
     eventually(lambda: agent.socket.exists() or agent.process.poll() is not None)
     assert agent.stop(number) == 0
     assert "Traceback" not in agent.output()
 
 
-def test_a_node_that_is_killed_and_started_again_is_replaced_once(cluster, watch, eventually):
+def test_quick_restart_of_a_killed_node_causes_a_single_replaced_event(cluster, watch, eventually):
     """The node returns on a new address before the slow `wan` timings declare it dead."""
     one, two, three = cluster("one", "two", "three", profile="wan")
     before, address = two.status(), two.address
@@ -101,7 +101,9 @@ def test_a_node_that_is_killed_and_started_again_is_replaced_once(cluster, watch
         assert about == ["replaced"], "a restart causes one event, and no failure, leave or join"
 
 
-def test_a_node_that_stays_away_fails_everywhere_and_its_return_is_told_once(cluster, watch, eventually):
+def test_node_that_returns_after_being_declared_dead_causes_one_failed_and_one_replaced_event(
+    cluster, watch, eventually
+):
     one, two, three = cluster("one", "two", "three")
     node_id = two.node_id
     seen = [watch(one), watch(three)]

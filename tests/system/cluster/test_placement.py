@@ -40,7 +40,7 @@ def placed(shoal):
     return placed
 
 
-def test_tasks_that_fit_nearly_fit_and_never_fit(three, shoal, placed, eventually):
+def test_place_picks_fitting_nodes_and_explains_near_misses_and_infeasible_tasks(three, shoal, placed, eventually):
     one, _, three_ = three
     eventually(lambda: one.call("place", {"task": "x"})["view"]["unknown"] == 0, "the vitals of all nodes")
     assert placed(one, "--avoid", "one", "--avoid", "two") == ["three"]
@@ -55,7 +55,7 @@ def test_tasks_that_fit_nearly_fit_and_never_fit(three, shoal, placed, eventuall
     assert (told["verdict"], told["totals"][0]["count"]) == ("infeasible", 3)
 
 
-def test_a_cordon_is_known_everywhere_and_outlives_the_agent(three, shoal, placed, eventually):
+def test_cordon_reaches_all_nodes_and_survives_an_agent_restart(three, shoal, placed, eventually):
     one, two, big = three
     assert placed(one, "--avoid", "one", "--avoid", "two") == ["three"]
     assert shoal("cordon", "three", agent=one).returncode == 5
@@ -75,7 +75,9 @@ def test_a_cordon_is_known_everywhere_and_outlives_the_agent(three, shoal, place
     eventually(lambda: placed(one, *only) == ["three"])
 
 
-def test_a_failure_told_to_one_agent_counts_for_all_until_another_lifts_it(three, shoal, placed, eventually):
+def test_failure_reported_to_one_agent_excludes_the_node_cluster_wide_until_overridden(
+    three, shoal, placed, eventually
+):
     one, two, big = three
     only = ("--avoid", "one", "--avoid", "two")
     done = shoal("fail", "three", "exec-crash", TASK[0], agent=two)
@@ -90,7 +92,7 @@ def test_a_failure_told_to_one_agent_counts_for_all_until_another_lifts_it(three
     eventually(lambda: placed(one, *only) == placed(two, *only) == placed(big, *only) == ["three"])
 
 
-def test_runs_seen_by_one_agent_are_experience_of_all(three, shoal, placed, eventually):
+def test_run_recorded_on_one_agent_affects_placement_on_other_agents(three, shoal, placed, eventually):
     one, two, _ = three
     done = shoal("observe", "three", *TASK, "--took", "90s", "--peak-ram", "500GiB", agent=one)
     assert done.returncode == 0
@@ -131,7 +133,7 @@ def ollama():
     thread.join()
 
 
-def test_the_models_that_an_engine_holds_are_known_to_others(agents, shoal, ollama, eventually):
+def test_models_loaded_in_ollama_are_visible_to_other_nodes(agents, shoal, ollama, eventually):
     one = agents("one").start().ready()
     agents("two", gossip={"seeds": [one.address]}, detect={"enabled": True}).start(OLLAMA_HOST=ollama).ready()
     task = ("place", "--tool", "ollama", "x", "--explain")

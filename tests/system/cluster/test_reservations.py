@@ -23,7 +23,7 @@ def pair(agents, free_port, eventually):
     return one, two
 
 
-def test_no_restart_ends_a_claim_a_runtime_or_a_wait(pair, eventually):
+def test_no_restart_of_an_agent_drops_a_claim_a_published_runtime_or_a_waiting_request(pair, eventually):
     one, two = pair
     is_waiting = threading.Event()
 
@@ -52,7 +52,7 @@ def test_no_restart_ends_a_claim_a_runtime_or_a_wait(pair, eventually):
     eventually(lambda: not expiries(), "the releases, long before the end of the leases")
 
 
-def test_the_lease_tells_a_holder_that_its_agent_hangs(agents):
+def test_claim_is_reported_lost_when_its_lease_expires_while_the_agent_hangs(agents):
     two = agents("two", labels=GPU).start().ready()
     with two.client() as shoal, shoal.reserve(gpus=1, ttl_s=3) as claim:
         two.send(signal.SIGSTOP)

@@ -84,13 +84,13 @@ def restarted(throughout, eventually):
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_a_cluster_that_is_restarted_at_once_is_the_same_cluster(many, restarted, count):
+def test_agents_restarted_simultaneously_form_the_same_cluster_again(many, restarted, count):
     restarted(many(count, "lan"))
 
 
 @pytest.mark.soak
 @pytest.mark.root
-def test_64_agents_on_eight_hosts_that_are_restarted_at_once(network, on_host, restarted, eventually):
+def test_64_agents_on_eight_hosts_rejoin_after_a_simultaneous_restart(network, on_host, restarted, eventually):
     """Uses eight hosts, because 64 hosts would need more neighbour entries than the kernel allows."""
     hosts = [network.host(f"host{number}") for number in range(8)]
     agents = []
@@ -130,7 +130,7 @@ def pair(cluster, shoal, eventually):
     return one, two
 
 
-def test_drafts_that_a_killed_agent_left_are_ignored(pair, eventually):
+def test_temporary_state_files_left_by_a_killed_agent_are_ignored(pair, eventually):
     """Reported as consul#3362. The agent was killed while it wrote the draft of each file."""
     one, two = pair
     node_id = two.node_id
@@ -152,7 +152,7 @@ def test_drafts_that_a_killed_agent_left_are_ignored(pair, eventually):
         )
 
 
-def test_a_snapshot_cut_short_costs_only_itself(pair, eventually):
+def test_truncated_peers_file_is_set_aside_and_the_node_keeps_its_id_and_labels(pair, eventually):
     """Reported as consul#3362. The agents meet again when at least one of them still has the other's address."""
     one, two = pair
     node_id = two.node_id
@@ -172,7 +172,7 @@ def test_a_snapshot_cut_short_costs_only_itself(pair, eventually):
         eventually(peers.exists, "the next list of peers on disk")
 
 
-def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is_forgotten(many, eventually, shoal):
+def test_node_absent_after_a_cluster_power_loss_is_listed_as_missed_until_forgotten(many, eventually, shoal):
     """The node is not in the member table, because nobody saw it after the restart. It is listed as missed."""
     one, two, lost = agents = many(3, "local")
     eventually(lambda: all(len(agent.states()) == 3 for agent in agents), "three members")
@@ -213,7 +213,7 @@ def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is
 
 
 @pytest.mark.parametrize("end", ["dead", pytest.param("left", marks=pytest.mark.big)])
-def test_a_node_that_went_while_this_agent_was_down_is_missed_although_others_tell_of_its_end(many, eventually, end):
+def test_node_that_died_while_the_agent_was_down_is_listed_as_missed_until_forgotten(many, eventually, end):
     """The queue would take it for forgotten, and run its jobs a second time."""
     two, one, lost = agents = many(3, "local")  # the seed itself would count as joined before any sync
     eventually(lambda: all(agent.states() == alive(agents) for agent in agents), "three members")

@@ -77,7 +77,9 @@ def engines(network, directory, eventually):
             process.wait()
 
 
-def test_a_second_node_finds_the_urls_and_gets_answers(engines, network, agents, shoal, eventually):
+def test_second_node_discovers_the_urls_of_served_models_and_gets_completions(
+    engines, network, agents, shoal, eventually
+):
     desk = network.host("desk")
     box = agents("box", gossip={**PLAIN, "bind": engines.address}, detect={"enabled": True}, labels=LABELS)
     asker = agents("desk", gossip={**PLAIN, "bind": desk.address, "seeds": [engines.address]}, labels=LABELS)
@@ -123,7 +125,7 @@ def test_a_second_node_finds_the_urls_and_gets_answers(engines, network, agents,
     ("engine", "commands"),
     [("ollama", ("ollama run", "ollama serve")), ("llama-server", ("llama-server", "llama-cli"))],
 )
-def test_the_engine_has_every_flag_of_its_table(network, engine, commands):
+def test_every_known_flag_of_ollama_and_llama_server_appears_in_the_real_help_text(network, engine, commands):
     within, known = network.host("box").within, set()
     for program, *words in map(str.split, commands):
         line = [*within, shutil.which(program) or pytest.skip(f"needs {program}"), *words, "--help"]

@@ -9,7 +9,7 @@ def states(agent):
     return [row["state"] for row in agent.call("workers", {"name": "embed"})["workers"]]
 
 
-def test_a_restart_never_looks_like_the_death_of_a_worker(cluster, eventually, watch):
+def test_worker_stays_listed_while_its_agent_restarts(cluster, eventually, watch):
     one, two = cluster("one", "two", fixed_ports=True)
     with two.client() as client, client.hold("w", cpus=0.1), client.published("embed", "w", "h:1", claim_id="w"):
         eventually(lambda: states(one) == ["ready"], "the worker")
@@ -29,7 +29,7 @@ def test_a_restart_never_looks_like_the_death_of_a_worker(cluster, eventually, w
     assert len({node["generation"] for node in nodes if node["runtimes"]}) == 3
 
 
-def test_death_by_silence_hides_the_workers_at_once_but_not_their_service(cluster, eventually, shoal):
+def test_workers_of_a_dead_node_are_hidden_while_their_service_is_shown_as_down(cluster, eventually, shoal):
     one, two, _three = cluster("one", "two", "three")
     with (
         two.client() as client,
@@ -47,7 +47,7 @@ def test_death_by_silence_hides_the_workers_at_once_but_not_their_service(cluste
         eventually(lambda: states(one) == ["ready"], "its return")
 
 
-def test_the_commands_and_http_show_them(agents, shoal):
+def test_published_workers_are_listed_by_the_cli_and_the_http_api(agents, shoal):
     one = agents("one", api={"http": "127.0.0.1:0"}).start().ready()
     nothing = shoal("workers", agent=one)
     assert (nothing.returncode, nothing.stdout, "there are no workers" in nothing.stderr) == (0, "", True)

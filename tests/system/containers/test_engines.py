@@ -49,7 +49,7 @@ def wait_for_end(box, job):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_a_cancelled_trainer_gets_one_signal_and_saves(box, eventually, line):
+def test_cancelled_container_job_gets_one_sigterm_and_saves_its_checkpoint(box, eventually, line):
     job = submit(box, eventually, "--grace 10m", f"{LINES[line]} {PROGRAM} saves")
     box.run(f"shoal cancel {job}")
     assert "cancelled" in wait_for_end(box, job)
@@ -63,7 +63,7 @@ def test_a_container_that_exits_gets_no_warning(box, line):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_a_kill_frees_the_gpu_and_the_name(box, eventually, line):
+def test_container_that_ignores_sigterm_is_killed_and_frees_its_gpu_and_name(box, eventually, line):
     for _ in range(2):
         job = submit(box, eventually, "--grace 3s", f"{LINES[line]} --name trainer {PROGRAM} ignores")
         box.run(f"shoal cancel {job}")
@@ -100,7 +100,7 @@ def test_a_hung_server_is_replaced_on_its_own_gpu(box, eventually, line):
 
 
 @pytest.mark.parametrize("line", ["docker", "podman"])
-def test_a_drain_waits_while_the_container_computes(box, eventually, line):
+def test_worker_drain_waits_until_the_container_has_answered_its_request(box, eventually, line):
     with supervised(box, eventually, "--count 1", line):
         (address,) = eventually(lambda: ready_workers(box), "the worker")
         client = f"from urllib.request import urlopen; urlopen('http://{address}/prompt').read()"

@@ -82,7 +82,9 @@ def test_machines_of_one_image_form_a_cluster_and_survive_a_cut_link(image, netw
         assert all(machine.property("NRestarts") == "0" for machine in machines)
 
 
-def test_init_makes_a_cluster_of_the_services_that_the_package_started(debian_tree, debian_package, network, tmp_path):
+def test_init_and_join_form_a_cluster_from_services_installed_by_the_debian_package(
+    debian_tree, debian_package, network, tmp_path
+):
     with contextlib.ExitStack() as running:
         alpha, beta = machines = [
             running.enter_context(

@@ -32,7 +32,7 @@ def clone(tmp_path):
     return shutil.copytree(ROOT, tmp_path / "clone", ignore=ignored)
 
 
-def test_the_demo_says_how_to_get_a_newer_python_and_finds_one_that_is_there(old, clone, tmp_path):
+def test_demo_script_finds_a_newer_python_or_explains_how_to_install_it(old, clone, tmp_path):
     (programs := tmp_path / "bin").mkdir()
     for name in ("dirname", "cat", "rm"):
         (programs / name).symlink_to(shutil.which(name))

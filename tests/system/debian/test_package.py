@@ -48,7 +48,7 @@ def files(debian):
     return set(debian.run("find", "/", "-xdev", *pruned, "-print").splitlines())
 
 
-def test_installed_it_runs_and_purged_it_has_left_nothing(debian):
+def test_package_install_starts_the_service_and_purge_leaves_no_files_or_users(debian):
     before, users = files(debian), debian.run("getent", "passwd") + debian.run("getent", "group")
     (block,) = pages.left_to(__file__, "docs/start/install.md")
     debian.typed("cd /packages", *block.commands[1:])  # `debian_package` has run the first line
@@ -80,7 +80,7 @@ def test_an_upgrade_keeps_the_identity_and_settings_of_the_node(debian):
     debian.run("systemctl", "enable", "--now", "shoal")
 
 
-def test_agent_only_outlasts_an_upgrade_until_with_jobs(debian):
+def test_agent_only_mode_survives_a_package_upgrade_and_is_undone_by_with_jobs(debian):
     def parts_for_jobs():
         yield from map(debian.is_active, ("shoal-shutdown", "shoal-stay-up.target"))
         yield "shoal-stay-up" in debian.property("Before", "packages.mount")
@@ -112,7 +112,7 @@ def test_with_the_socket_unit_clients_wait_for_an_agent_instead_of_being_refused
     assert run_of(debian)
 
 
-def test_a_user_may_ask_the_agent_after_usermod(debian):
+def test_user_can_query_the_agent_only_after_joining_the_shoal_group(debian):
     install(debian)
     debian.run("useradd", "ada")
     members = ("sh", "-c", "setpriv --reuid=ada --regid=ada --init-groups shoal members >/dev/null 2>&1; echo $?")
@@ -129,7 +129,7 @@ def test_the_agent_joins_the_group_kvm_where_it_exists(debian):
     debian.run("groupdel", "kvm")
 
 
-def test_removed_it_is_gone_and_comes_back_as_the_same_node(debian):
+def test_node_keeps_its_id_after_the_package_is_removed_and_reinstalled(debian):
     install(debian)
     node, _ = run_of(debian)
     debian.run("apt-get", "remove", "-qq", "shoal")
@@ -139,7 +139,7 @@ def test_removed_it_is_gone_and_comes_back_as_the_same_node(debian):
     assert run_of(debian)[0] == node
 
 
-def test_it_does_not_mix_with_an_installation_by_pip(debian):
+def test_package_refuses_to_install_over_a_pip_installation(debian):
     debian.run("dpkg", "--purge", "shoal")  # unlike apt-get, it does not mind if the package was never installed
     (debian.root / "opt/shoal/bin").mkdir(parents=True)
     (debian.root / "opt/shoal/bin/pip").touch()

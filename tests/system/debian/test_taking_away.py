@@ -55,7 +55,7 @@ def serving(machine):
     return {each["instance"] for each in workers if each["state"] == "ready"}
 
 
-def test_a_running_machine_is_expelled_and_jobs_go_on(boot):
+def test_expel_script_locks_out_a_running_machine_while_jobs_on_other_nodes_continue(boot):
     alpha, beta, gamma = boot("alpha", "beta", "gamma")
     old = gamma.run("cat", KEY_FILE)
     typed(alpha, "ann", "sudo loginctl enable-linger ann; ssh beta sudo loginctl enable-linger ann")
@@ -80,7 +80,7 @@ def test_a_running_machine_is_expelled_and_jobs_go_on(boot):
     assert typed(alpha, "ann", "shoal wait --job 1") == "1: done\n"
 
 
-def test_a_removed_machine_stays_out(boot):
+def test_removed_machine_cannot_rejoin_after_a_key_rotation(boot):
     alpha, beta = boot("alpha", "beta")
     assert "will rejoin" in beta.typed("shoal drain", "shoal leave 2>&1", "systemctl disable shoal")
     alpha.eventually(lambda: " left " in alpha.shoal("members"), "the leave")
@@ -89,7 +89,7 @@ def test_a_removed_machine_stays_out(boot):
     assert "beta" not in alpha.shoal("members")
 
 
-def test_nothing_of_a_removed_user_runs_or_comes_back(boot):
+def test_jobs_and_services_of_a_removed_user_stop_and_do_not_restart(boot):
     alpha, beta = boot("alpha", "beta")
     for machine in (alpha, beta):
         machine.run("loginctl", "enable-linger", "ann", "bob")

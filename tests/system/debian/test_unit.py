@@ -58,7 +58,7 @@ def debian(debian_tree, given, tmp_path_factory):
         yield container
 
 
-def test_the_hardened_unit_detects_what_the_machine_has_and_serves_by_levels(debian):
+def test_hardened_systemd_unit_detects_the_hardware_and_enforces_access_levels(debian):
     debian.run("systemctl", "enable", "--now", "shoal")
     assert debian.property("StatusText").endswith("on 127.0.0.1:7931")
     begun, ready = (int(debian.property(f"{of}TimestampMonotonic")) for of in ("ExecMainStart", "ActiveEnter"))
@@ -124,14 +124,14 @@ def test_a_users_supervisor_is_installed_updated_and_rolled_back(debian):
 
 
 @pytest.mark.long
-def test_a_member_of_the_group_may_write_although_the_sandbox_refuses_chown(debian):
+def test_group_member_can_run_jobs_although_the_systemd_sandbox_forbids_chown(debian):
     debian.run("systemctl", "start", "shoal")
     member = ["setpriv", "--reuid=1000", "--regid=1000", "--groups=shoal"]
     assert debian.run(*member, "shoal", "exec", "--", "echo", "ran") == "ran\n"
 
 
 @pytest.mark.long
-def test_nvidia_s_device_files_are_made_outside_the_sandbox_and_a_failure_stops_nothing(debian):
+def test_unit_runs_nvidia_smi_outside_the_sandbox_and_starts_even_if_nvidia_smi_fails(debian):
     program = debian.root / "usr/bin/nvidia-smi"
     program.write_text("#!/bin/sh\nmknod /dev/nvidia0 c 1 3\necho ran >> /run/nvidia-smi\nexit 9\n")
     program.chmod(0o755)
@@ -158,7 +158,7 @@ def test_the_journal_shows_who_changed_what_and_the_events_of_a_node(debian):
 
 
 @pytest.mark.long
-def test_it_comes_back_when_killed_and_stays_away_when_it_was_told_to_leave(debian):
+def test_systemd_restarts_the_agent_after_sigkill_but_not_after_shoal_leave(debian):
     debian.run("systemctl", "start", "shoal")
     before = debian.property("MainPID")
     debian.run("kill", "-KILL", before)
@@ -170,7 +170,7 @@ def test_it_comes_back_when_killed_and_stays_away_when_it_was_told_to_leave(debi
 
 
 @pytest.mark.long
-def test_it_restarts_after_temporary_errors_and_never_after_permanent_ones(debian):
+def test_systemd_restarts_the_agent_after_temporary_errors_but_not_after_permanent_errors(debian):
     broken = ["sh", "-c", "printf '[gossyp]\\nx = 1\\n' > /etc/shoal/shoal.toml"]
     debian.run(*broken)
     debian.run("systemctl", "start", "shoal", check=False)
@@ -201,7 +201,7 @@ def test_an_unplugged_network_holds_up_neither_the_start_nor_local_answers(debia
 
 
 @pytest.mark.long
-def test_the_key_comes_as_a_credential(debian):
+def test_service_loads_the_gossip_key_from_the_systemd_credential_store(debian):
     debian.run("mkdir", "-p", "/etc/credstore")
     debian.run("shoal", "keys", "gen", "--out", "/etc/credstore/gossip.key")
     debian.run("systemctl", "restart", "shoal")
@@ -209,7 +209,7 @@ def test_the_key_comes_as_a_credential(debian):
 
 
 @pytest.mark.long
-def test_online_waits_for_the_cluster(debian):
+def test_shoal_online_unit_becomes_active_only_after_a_second_node_joins(debian):
     debian.run("systemctl", "start", "--no-block", "shoal-online")
     debian.eventually(lambda: debian.property("ActiveState", "shoal-online") == "activating", "the unit to wait")
     time.sleep(1)
@@ -226,7 +226,7 @@ def test_online_waits_for_the_cluster(debian):
 
 
 @pytest.mark.long
-def test_agent_only_and_with_jobs_take_effect_beside_the_running_agent(debian):
+def test_switching_between_agent_only_and_with_jobs_does_not_restart_the_agent(debian):
     debian.run("systemctl", "enable", "--now", "shoal")
     agent = debian.property("MainPID", "shoal")
     debian.shoal("system", "install", "--agent-only")
@@ -269,7 +269,7 @@ def test_a_user_without_root_installs_shoal_and_starts_a_node(debian_tree, given
 
 
 @pytest.mark.big
-def test_an_installation_by_pip_is_upgraded_by_the_manuals_lines(debian_tree, given, tmp_path):
+def test_documented_commands_upgrade_a_pip_installation_and_keep_the_node_id(debian_tree, given, tmp_path):
     as_root, _ = pages.left_to(__file__, "docs/start/install.md")
     (upgrade,) = pages.left_to(__file__, "docs/upgrading.md")
     with booted(debian_tree, tmp_path / "log", *given) as debian:

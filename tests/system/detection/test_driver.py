@@ -36,7 +36,7 @@ def claim(agent, name, **demand):
     return agent.call("claim", {"claim_id": name, **demand})
 
 
-def test_cards_slices_and_processes_are_read_through_the_real_binding(machine):
+def test_gpus_mig_slices_and_processes_are_read_through_the_real_nvml_binding(machine):
     slices = [gpu("MIG-a", 40192, instance=1), gpu("MIG-b", 40192, instance=2)]
     used = gpu(1, used=3000, utilisation=80, processes=[[os.getpid(), 2800]], drawing=[[1, -1]])
     agent, _ = machine(gpu(0, 15360, name="Tesla T4", reserved=446), used, gpu(2, mig=slices), gpu(3, error=LOST))
@@ -51,7 +51,7 @@ def test_cards_slices_and_processes_are_read_through_the_real_binding(machine):
     assert claim(agent, "a", gpus=[0])["cuda_numbers"] is None, "CUDA may count the other cards in any way"
 
 
-def test_a_faulty_card_gets_no_work_is_shown_everywhere_and_returns_by_itself(machine, shoal, free_port, eventually):
+def test_faulty_gpu_is_reported_and_gets_no_claims_until_it_recovers(machine, shoal, free_port, eventually):
     troubles = {"recovery": 1}, {"remap_failed": 1}, {"ecc_errors": 2}, {"retiring": 1}, {"mode": PROHIBITED}
     well, port = [gpu(number, remap_pending=1) for number in range(6)], free_port()
     agent, driver = machine(*well, api={"metrics": f"127.0.0.1:{port}"})
@@ -73,21 +73,21 @@ def test_a_faulty_card_gets_no_work_is_shown_everywhere_and_returns_by_itself(ma
     eventually(lambda: claim(agent, "d", gpus=4)["gpus"] == [1, 2, 3, 4], "the repaired cards")
 
 
-def test_a_card_that_only_some_calls_find_broken_is_faulty(machine, eventually):
+def test_gpu_is_marked_faulty_even_if_only_one_nvml_call_reports_an_error(machine, eventually):
     agent, driver = machine(gpu(0), nvmlDeviceGetUtilizationRates=NEEDS_RESET)
     assert "GPU 0 needs a reset" in claim(agent, "a", gpus=1)["reason"]
     driver.set(gpu(0), nvmlDeviceGetRemappedRows=LOST)
     eventually(lambda: rows(agent)[0]["fault"] == "needs a reboot", "the other error")
 
 
-def test_a_reserved_card_is_out_of_service_with_its_slices_and_without_a_warning(machine):
+def test_faulty_gpu_reserved_in_the_config_is_shown_as_reserved_without_a_warning(machine):
     divided = gpu(1, remap_failed=1, mig=[gpu("MIG-a", 40192), gpu("MIG-b", 40192)])
     agent, _ = machine(gpu(0, remap_failed=1), divided, gpu(2), reserve={"gpus": [0, uuid_of(1)]})
     assert [row["state"] for row in rows(agent)] == ["reserved", "reserved", "free", "reserved"]
     assert [each["level"] for each in agent.call("doctor")["findings"] if each["check"] == "gpus"] == ["ok"]
 
 
-def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventually):
+def test_doctor_reports_a_gpu_in_mig_mode_without_instances(machine, eventually):
     agent, driver = machine(gpu(0), gpu(1, mig=[]))
 
     def remarks():
@@ -100,13 +100,13 @@ def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventual
 
 
 @pytest.mark.parametrize("error", [INVALID, NOT_SUPPORTED, NO_FUNCTION])
-def test_a_mig_card_whose_instances_cannot_be_listed_is_not_called_empty(machine, error):
+def test_mig_gpu_whose_instances_cannot_be_listed_is_not_reported_as_empty(machine, error):
     agent, _ = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]), nvmlDeviceGetMigDeviceHandleByIndex=error)
     assert [row["id"] for row in rows(agent)] == [uuid_of(0)]
     assert [each for each in agent.call("doctor")["findings"] if "without instances" in each["what"]] == []
 
 
-def test_a_card_that_loses_its_last_mig_instance_is_not_said_to_have_fallen_off_the_bus(machine, eventually):
+def test_gpu_that_loses_its_last_mig_instance_is_not_reported_as_fallen_off_the_bus(machine, eventually):
     agent, driver = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
     driver.set(gpu(0), gpu(1, mig=[]))
 
@@ -118,7 +118,7 @@ def test_a_card_that_loses_its_last_mig_instance_is_not_said_to_have_fallen_off_
     assert fault["todo"].startswith("create instances")
 
 
-def test_a_mig_card_that_a_reset_has_emptied_needs_no_further_reset(machine, eventually):
+def test_mig_gpu_emptied_by_a_reset_is_not_reported_as_needing_a_reset(machine, eventually):
     agent, driver = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
 
     def faults():
@@ -132,7 +132,7 @@ def test_a_mig_card_that_a_reset_has_emptied_needs_no_further_reset(machine, eve
     eventually(lambda: not faults(), "the operator's consent")
 
 
-def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
+def test_idle_and_nvlink_connected_gpus_are_preferred_and_other_nodes_see_the_links(machine, agents, eventually, shoal):
     cards = [gpu(number, links=[number ^ 1] * 12) for number in range(6)]
     cards[0] |= {"used": 500, "utilisation": 95, "processes": [[1, 500]]}
     agent, _ = machine(*cards)
@@ -145,13 +145,13 @@ def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, ev
     assert [claim(agent, f"job{at}", gpus=count)["gpus"] for at, count in enumerate((1, 1, 2))] == [[1], [2], [4, 5]]
 
 
-def test_an_exclusive_card_has_one_process(machine):
+def test_gpu_in_exclusive_mode_is_granted_whole_and_never_shared(machine):
     agent, _ = machine(gpu(0, mode=EXCLUSIVE, used=400, processes=[[1, 400]]), gpu(1, mode=EXCLUSIVE))
     first, second = (claim(agent, name, gpus=0.25) for name in "ab")
     assert (first["gpus"], first["gpu_share"], second["granted"]) == ([1], 1, False)
 
 
-def test_a_call_that_hangs_or_is_missing_loses_only_its_fact(machine, eventually):
+def test_hanging_or_missing_nvml_call_does_not_affect_the_other_gpu_readings(machine, eventually):
     cards = gpu(0, recovery=1), gpu(1, ecc_errors=1), gpu(2, remap_failed=1, used=9000)
     agent, driver = machine(*cards, nvmlDeviceGetFieldValues=HANGS, nvmlDeviceGetRemappedRows=NO_FUNCTION)
     assert [row["state"] for row in rows(agent)] == ["free", "faulty", "busy"]
@@ -171,7 +171,7 @@ def test_an_upgrade_of_the_driver_needs_no_restart_of_the_agent(machine, eventua
     eventually(lambda: agent.client().show().get("nvidia_driver") == f"{VERSION + 10}.124.06", "its version")
 
 
-def test_a_job_s_memory_is_its_own_and_its_peak_is_told(machine, eventually):
+def test_gpu_memory_above_a_claim_counts_as_unclaimed_use_and_release_reports_the_peak(machine, eventually):
     agent, driver = machine(gpu(0))
     claim(agent, "greedy", gpu_memory="10GiB")
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as job:
@@ -181,7 +181,7 @@ def test_a_job_s_memory_is_its_own_and_its_peak_is_told(machine, eventually):
     assert agent.call("release", {"claim_id": "greedy"})["peak_gpu_memory_mb"] == 14240
 
 
-def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
+def test_doctor_tests_cuda_on_each_free_gpu_and_skips_claimed_gpus(machine, shoal):
     cards = gpu(0, bus=3), gpu(1, bus=1), gpu(2, bus=2, context_error=46), gpu(3, context_error=-1), gpu(4)
     agent, driver = machine(*cards)
     claim(agent, "other", gpus=[4])
@@ -206,7 +206,7 @@ def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
 
 
 @pytest.mark.parametrize(("identity", "level"), [("GPU-00000000000000b2", "ok"), ("GPU-00000000000000a1", "problem")])
-def test_the_doctor_asks_hip_about_a_card_of_amd(directory, identity, level):
+def test_doctor_checks_through_hip_that_a_job_would_see_the_right_amd_gpu(directory, identity, level):
     driver = FakeDriver(directory / "driver", gpu("GPU-00000000000000a1"), gpu("GPU-00000000000000b2"))
     seen = _query_gpu_runtime_in_subprocess(
         "amd", {**driver.environment, "ROCR_VISIBLE_DEVICES": "GPU-00000000000000b2"}
@@ -215,7 +215,7 @@ def test_the_doctor_asks_hip_about_a_card_of_amd(directory, identity, level):
     assert _check_only_claimed_gpu_is_visible({"vendor": "amd", "id": "fff0:e1:00.0"}, seen)[0] == "ok"
 
 
-def test_a_card_outside_its_fabric_gets_no_work_until_it_has_joined(machine, shoal, eventually):
+def test_gpu_counts_as_faulty_until_it_has_joined_its_nvlink_fabric(machine, shoal, eventually):
     states = (0, 999), (3, 0), (3, NOT_SUPPORTED), (1, 0), (2, 0), (3, 999)
     cards = [gpu(at, fabric=state, fabric_status=status) for at, (state, status) in enumerate(states)]
     agent, driver = machine(*cards, nvmlDeviceGetGpuFabricInfo=NO_FUNCTION)
@@ -226,7 +226,7 @@ def test_a_card_outside_its_fabric_gets_no_work_until_it_has_joined(machine, sho
     eventually(lambda: [row["state"] for row in rows(agent)[3:]] == ["faulty", "free", "faulty"], "the older call")
 
 
-def test_a_job_on_a_gpu_that_it_was_not_given_is_charged_and_told(machine, shoal, eventually):
+def test_job_that_uses_an_unassigned_gpu_gets_a_warning_and_the_memory_is_charged_to_it(machine, shoal, eventually):
     agent, driver = machine(gpu(0), gpu(1))
     line = [sys.executable, "-m", "shoal.agent", "--socket", agent.socket, "exec", "--gpus", "1"]
     line += ["--ttl", "15", "--", "sh", "-c", "echo $$; read x"]
@@ -243,20 +243,20 @@ def test_a_job_on_a_gpu_that_it_was_not_given_is_charged_and_told(machine, shoal
         assert victim.communicate("\n")[1] == ""
 
 
-def test_an_old_driver_lists_its_processes_by_an_earlier_function(machine):
+def test_gpu_processes_are_read_with_an_older_nvml_function_on_an_old_driver(machine):
     working = gpu(0, used=300, utilisation=99, processes=[[os.getpid(), 290]])
     agent, _ = machine(working, is_old=1, nvmlDeviceGetComputeRunningProcesses_v3=NO_FUNCTION)
     assert [(row["state"], len(row["processes"])) for row in rows(agent)] == [("busy", 1)]
 
 
-def test_a_slow_driver_delays_a_grant_and_does_not_falsify_it(machine):
+def test_grant_waits_for_a_slow_driver_and_uses_current_gpu_readings(machine):
     agent, driver = machine(gpu(0), gpu(1, used=60_000), open_ms=1500)
     driver.set(gpu(0, used=60_000), gpu(1), open_ms=1500)
     assert [each["gpus"] for each in agent.call("reserve", {"claim_id": "a", "gpus": 1})["claims"]] == [[1]]
     assert "nvidia-smi -pm 1" in str(agent.call("doctor"))
 
 
-def test_a_slow_driver_hides_neither_load_nor_users(machine, free_port, eventually):
+def test_gpu_utilisation_and_process_users_are_reported_despite_a_slow_driver(machine, free_port, eventually):
     working, port = gpu(0, used=9000, utilisation=87, processes=[[os.getpid(), 9000]]), free_port()
     agent, _ = machine(working, open_ms=1500, api={"metrics": f"127.0.0.1:{port}"})
     assert rows(agent)[0]["utilisation"] == 87
@@ -266,7 +266,7 @@ def test_a_slow_driver_hides_neither_load_nor_users(machine, free_port, eventual
         assert b'shoal_gpu_utilisation_ratio{gpu="0"} 0.87\n' in metrics.read()
 
 
-def test_memory_that_no_process_explains_is_the_desktops_if_the_card_drives_a_display(machine):
+def test_gpu_with_a_display_counts_as_free_despite_a_little_unattributed_memory(machine):
     cases = (
         ("free", {"display": 1}),  # in a container
         ("free", {"display": 1, "drawing": [[1, -1]]}),  # under WSL
@@ -283,7 +283,7 @@ def test_memory_that_no_process_explains_is_the_desktops_if_the_card_drives_a_di
 
 @pytest.mark.root
 @pytest.mark.needs("unshare")
-def test_after_a_suspend_the_doctor_leads_to_the_remedy_for_error_999(agents, directory, shoal):
+def test_doctor_suggests_reloading_nvidia_uvm_for_cuda_error_999_after_a_suspend(agents, directory, shoal):
     slept = ("unshare", "--time", "--boottime", "600")
     if subprocess.run([*slept, "true"], check=False).returncode:
         pytest.skip("this kernel has no time namespaces")

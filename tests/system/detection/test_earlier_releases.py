@@ -9,7 +9,9 @@ from releases import RELEASES, TODAY
 
 
 @pytest.mark.parametrize("release", [pytest.param("78ccd073", marks=pytest.mark.big), RELEASES[-1]])
-def test_a_busy_and_a_lost_gpu_are_seen_and_not_granted(agents, directory, eventually, release):
+def test_older_release_sees_busy_and_lost_gpus_of_a_new_agent_and_cannot_claim_them(
+    agents, directory, eventually, release
+):
     working = gpu(0, used=3000, utilisation=99, processes=[[os.getpid(), 3000]])
     driver = FakeDriver(directory / "driver", working, gpu(1), gpu(2, 24_576, name="NVIDIA GeForce RTX 3090"))
     owner = agents("owner", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})

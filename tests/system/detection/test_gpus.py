@@ -3,7 +3,7 @@
 from fake_nvidia import LOST, NOT_LOADED, FakeDriver, gpu
 
 
-def test_an_agent_follows_its_driver_without_an_operator(agents, directory, eventually):
+def test_agent_detects_a_late_driver_a_lost_gpu_and_new_mig_slices_without_a_restart(agents, directory, eventually):
     driver = FakeDriver(directory / "driver", error=NOT_LOADED)
     agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
     agent.start(**driver.environment, CUDA_VISIBLE_DEVICES="0,1,2").ready()

@@ -23,7 +23,7 @@ def labels():
     return detect().record.labels
 
 
-def test_lscpu(labels):
+def test_detected_cpu_labels_agree_with_lscpu(labels):
     rows = {row["field"].rstrip(":"): row["data"] for row in _flat(json.loads(output("lscpu", "-J"))["lscpu"])}
     assert labels["cpu_count"] == int(rows["CPU(s)"]) - len(_members(rows.get("Off-line CPU(s) list", "")))
     if rows.get("Socket(s)", "-").isdigit() and "cpu_sockets" in labels:
@@ -49,12 +49,12 @@ def _members(text):
     return parse_range_list(text) or frozenset()
 
 
-def test_nproc(labels):
+def test_detected_cpu_count_agrees_with_nproc(labels):
     assert labels["cpu_count"] >= int(output("nproc"))
     assert labels["cpu_usable_milli"] <= int(output("nproc")) * 1000
 
 
-def test_free(labels):
+def test_detected_memory_agrees_with_the_free_command(labels):
     words = output("free", "-m").splitlines()[1].split()
     assert labels["ram_mb"] == int(words[1])
     assert abs(detect().vitals["ram_available_mb"] - int(words[6])) < max(300, labels["ram_mb"] // 20) or (
@@ -62,7 +62,7 @@ def test_free(labels):
     )
 
 
-def test_lsblk(labels):
+def test_detected_disks_agree_with_lsblk(labels):
     disks = json.loads(output("lsblk", "-J", "-o", "NAME,TYPE,RM,MOUNTPOINTS"))["blockdevices"]
     if "disk_root_device" in labels:
         names = {disk["name"] for disk in disks}
@@ -71,6 +71,6 @@ def test_lsblk(labels):
     assert labels.get("disk_nvme_count", 0) <= len(nvme)
 
 
-def test_os_release(labels):
+def test_detected_kernel_and_hostname_agree_with_uname(labels):
     assert labels["kernel"] == output("uname", "-r").strip()
     assert labels["hostname"] == output("uname", "-n").strip()

@@ -27,7 +27,9 @@ pathlib.Path(__file__).with_name(f"rank{rank}.json").write_text(json.dumps(ask("
         ("torch", ("-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1")),
     ],
 )
-def test_a_launcher_starts_on_the_claimed_cards(machine, shoal, directory, network, package, launcher):
+def test_deepspeed_and_torchrun_start_one_process_on_each_claimed_gpu(
+    machine, shoal, directory, network, package, launcher
+):
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed: deploy/test --all")
     agent, driver = machine(*(gpu(number, bus=bus) for number, bus in enumerate((4, 1, 3, 2))))

@@ -67,7 +67,7 @@ def detected_in(parents):
     return json.loads(subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout)
 
 
-def test_limits_of_the_parent_are_seen(groups):
+def test_detection_finds_the_cpu_and_memory_limits_of_the_parent_cgroup(groups):
     parents, unified = groups
     write(parents["memory"] / ("memory.max" if unified else "memory.limit_in_bytes"), 300 * MIB)
     if unified:
@@ -92,7 +92,7 @@ def test_limits_of_the_parent_are_seen(groups):
 
 
 @pytest.mark.long
-def test_a_running_agent_follows_new_limits_and_keeps_its_claims(groups, agents, eventually):
+def test_running_agent_detects_changed_cgroup_limits_and_keeps_its_claims(groups, agents, eventually):
     parents, unified = groups
     del parents["cpuset"]
 

@@ -49,14 +49,14 @@ def alarm():
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_an_alarm_ends_the_start_of_a_child_agent(monkeypatch):
+def test_sigalrm_timeout_interrupts_the_start_of_a_child_agent(monkeypatch):
     monkeypatch.setattr("shoal.agent.embedding.child_start._PROGRAM", f"import time; time.sleep({PATIENCE})")
     with alarm() as error, pytest.raises(ShoalError) as caught:
         AgentProcess(Config.of({"api": "none"})).start()
     assert caught.value.__cause__ is error
 
 
-def test_an_alarm_is_not_taken_for_an_agent_that_gives_no_warnings(directory):
+def test_sigalrm_timeout_is_not_swallowed_while_fetching_warnings_from_the_agent(directory):
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(path := str(directory / "silent.sock"))
         silent.listen()
@@ -65,7 +65,7 @@ def test_an_alarm_is_not_taken_for_an_agent_that_gives_no_warnings(directory):
     assert caught.value.__cause__ is error
 
 
-def test_an_alarm_ends_the_waits_that_outlast_a_silent_agent(agents):
+def test_sigalrm_timeout_interrupts_blocking_reserve_watch_and_wait_calls(agents):
     with agents("one", labels={"cpu_count": 2}).start().ready().client() as shoal, shoal.reserve(cpus=2):
         with alarm(), pytest.raises(TimeoutError), shoal.reserve(cpus=2, wait=PATIENCE):
             pass
@@ -97,20 +97,20 @@ def silent_queue(request, monkeypatch, tmp_path):
         yield SharedHomeQueue("s", "here", read_store_location(str(tmp_path)), "alpha")
 
 
-def test_an_alarm_is_not_taken_for_an_absent_queue(silent_queue):
+def test_sigalrm_timeout_is_not_mistaken_for_an_unavailable_job_queue(silent_queue):
     with alarm() as error, pytest.raises(Unreachable) as caught:
         silent_queue.call(AwaitJob(target=JobId(job=1)))
     assert caught.value.__cause__ is error
     assert silent_queue.problem is None
 
 
-def test_an_alarm_ends_the_reading_of_a_log_that_is_on_this_machine_too(silent_queue, tmp_path):
+def test_sigalrm_timeout_interrupts_a_log_read_instead_of_falling_back_to_the_local_file(silent_queue, tmp_path):
     (path := tmp_path / "job.log").write_text("output")
     with alarm(), pytest.raises(TimeoutError):
         next(silent_queue.read_log({"node_id": "a", "node": "alpha", "path": str(path)}))
 
 
-def test_an_alarm_during_the_sending_of_a_request_ends_the_call(silent_queue, monkeypatch):
+def test_sigalrm_timeout_while_sending_a_request_aborts_the_call(silent_queue, monkeypatch):
     error = TimeoutError()
 
     def ring(*_):

@@ -38,7 +38,9 @@ async def stay_in(loop, block):
 
 
 @in_both_loops
-async def test_an_own_agent_joins_is_shared_and_leaves_when_its_block_is_cancelled(loop, agents, directory):
+async def test_embedded_agent_is_shared_by_nested_blocks_and_leaves_the_cluster_on_cancellation(
+    loop, agents, directory
+):
     seed = agents("seed").start().ready()
     settings = config(directory / "app.sock", seeds=[seed.address])
     running = []
@@ -58,7 +60,7 @@ async def test_an_own_agent_joins_is_shared_and_leaves_when_its_block_is_cancell
     await loop.until(lambda: seed.states()["app"] == "left")
 
 
-async def test_a_service_without_seeds_is_used_and_counts_as_joined(agents, capfd):
+async def test_open_local_agent_uses_a_running_system_agent_that_has_no_seeds(agents, capfd):
     structlog.reset_defaults()  # after another test's `capture_logs`, the warning would go there
     service = agents("service").start().ready()
     async with aio.open_local_agent(config(service.socket, cluster="lab")) as shoal:
@@ -68,7 +70,7 @@ async def test_a_service_without_seeds_is_used_and_counts_as_joined(agents, capf
     assert "agent.other_cluster" in capfd.readouterr().err
 
 
-async def test_joined_waits_for_a_seed_that_starts_late(agents, free_port):
+async def test_joined_call_blocks_until_a_late_seed_node_starts(agents, free_port):
     address = f"127.0.0.1:{free_port()}"
     async with aio.Client(agents("early", gossip={"seeds": [address]}).start().ready().socket) as shoal:
         with pytest.raises(DeadlinePassed, match=r"joined no cluster after 0\.1 s"):
@@ -79,7 +81,7 @@ async def test_joined_waits_for_a_seed_that_starts_late(agents, free_port):
 
 
 @in_both_loops
-async def test_a_cancelled_start_that_never_ends_leaves_no_process_and_no_folder(loop, directory, monkeypatch):
+async def test_cancelling_a_hung_agent_start_leaves_no_process_or_directory(loop, directory, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(directory))
     monkeypatch.setattr("shoal.agent.embedding.child_start._PROGRAM", "import signal; signal.pause() # embedding.child")
     for moment in (partial(loop.sleep, 0), partial(loop.until, own_agents)):
@@ -103,7 +105,7 @@ async def test_the_check_of_a_frozen_service_can_be_cancelled_and_starts_no_agen
 
 
 @pytest.mark.big
-async def test_a_failed_start_raises_its_cause(agents):
+async def test_open_agent_raises_the_original_error_when_the_start_fails(agents):
     with pytest.raises(BadConfiguration, match="expected a Config, got dict"):
         await stay_in(trio, aio.open_agent({}))
     with pytest.raises(AddressInUse):
@@ -112,7 +114,7 @@ async def test_a_failed_start_raises_its_cause(agents):
 
 
 @pytest.mark.big
-async def test_two_starts_at_once_share_one_agent(directory):
+async def test_concurrent_open_local_agent_calls_share_one_agent(directory):
     loop = Trio()
     ids = []
 
@@ -152,7 +154,7 @@ def test_an_asyncio_program_imports_no_trio(agents):
 
 
 @pytest.mark.big
-async def test_beside_another_programs_agent_a_separate_one_outlives_it_and_supervises(directory, monkeypatch):
+async def test_second_program_gets_its_own_agent_that_still_supervises_after_the_first_exits(directory, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
     socket = directory / "first.sock"
     with asyncio_program(socket) as program:

@@ -110,7 +110,7 @@ async def test_each_call_to_a_restarting_agent_fails_or_can_be_cancelled(loop, a
 
 @pytest.mark.usefixtures("short_endings")
 @in_both_loops
-async def test_a_block_whose_agent_freezes_can_be_cancelled_and_is_released_later(loop, agent):
+async def test_reserve_block_can_be_cancelled_while_the_agent_is_frozen_and_releases_later(loop, agent):
     held = []
 
     async def hold():
@@ -210,7 +210,7 @@ async def test_requests_that_overflow_the_socket_arrive_whole_although_some_are_
         await loop.together(cancel_some_and_thaw, *[ask] * 20)
 
 
-async def test_under_trio_closing_ends_the_calls_and_keeps_the_error_of_a_cancelled_block(agent):
+async def test_closing_the_client_under_trio_fails_pending_calls_and_keeps_the_blocks_exception(agent):
     async def wait():
         with pytest.raises(AgentClosed):
             await shoal.wait(50)
@@ -229,7 +229,7 @@ async def test_under_trio_closing_ends_the_calls_and_keeps_the_error_of_a_cancel
             await fail()
 
 
-async def test_under_trio_a_loop_that_only_asks_a_replica_sees_changes(agent):
+async def test_replica_sees_changes_when_polled_in_a_tight_trio_loop(agent):
     async with aio.Client(agent.socket).replica() as replica:
         assert not await replica.find("fresh")
         agent.call("labels_set", {"labels": {"fresh": True}})
@@ -238,7 +238,7 @@ async def test_under_trio_a_loop_that_only_asks_a_replica_sees_changes(agent):
                 pass
 
 
-def test_a_replica_that_is_left_open_serves_one_loop_after_the_other_and_nested_loops(agent):
+def test_open_replica_works_in_successive_and_nested_event_loops(agent):
     replica = aio.Client(agent.socket).replica()
 
     async def ask():

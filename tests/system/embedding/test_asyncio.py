@@ -37,7 +37,7 @@ def socket_of(agent):
     return agent.client().socket_path
 
 
-def test_it_answers_what_the_blocking_client_answers(cluster, run):
+def test_asyncio_client_returns_the_same_results_as_the_blocking_client(cluster, run):
     one, _two = cluster("one", "two")
     blocking = Client(socket_of(one))
 
@@ -68,7 +68,7 @@ def test_it_answers_what_the_blocking_client_answers(cluster, run):
     assert missing.explanation is not None
 
 
-def test_a_watch_goes_on_over_a_restart_and_hears_of_the_others(cluster, run):
+def test_watch_reports_a_peer_failure_and_resyncs_after_an_agent_restart(cluster, run):
     one, two = cluster("one", "two")
 
     async def kinds(changes, last):
@@ -96,7 +96,7 @@ def test_a_watch_goes_on_over_a_restart_and_hears_of_the_others(cluster, run):
     run(main())
 
 
-def test_a_forked_child_has_a_connection_of_its_own(cluster):
+def test_asyncio_client_works_in_both_parent_and_child_after_a_fork(cluster):
     (one,) = cluster("one")
     client = aio.Client(socket_of(one))
     assert asyncio.run(client.version())
@@ -139,7 +139,7 @@ def test_a_program_that_was_paused_keeps_the_claim_that_its_agent_renewed(cluste
 
 
 @pytest.mark.parametrize("opened", [open_agent, open_local_agent])
-def test_the_agents_of_trio_say_what_to_use_instead_and_bind_no_port(opened, free_port):
+def test_trio_only_agent_functions_raise_under_asyncio_and_suggest_agent_process(opened, free_port):
     port = free_port()
 
     async def main():

@@ -21,14 +21,14 @@ def project(directory):
     return directory
 
 
-def test_the_test_of_the_guide_passes(project, clean_environment):
+def test_example_test_in_the_runtime_guide_passes(project, clean_environment):
     command = [sys.executable, "-m", "pytest", "-q", "--basetemp", project / "temporary"]
     environment = clean_environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_without_a_service_the_runtime_starts_an_agent_and_its_actors_answer(
+def test_example_runtime_starts_its_own_agent_and_serves_actors_without_a_system_agent(
     project, agents, clean_environment, eventually
 ):
     seed = agents("seed").start().ready()

@@ -85,7 +85,7 @@ LOAD_THE_DRIVER = {"detect", "AgentThread", "open_agent"}
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_host_is_left_as_it_was(way, agents, directory):
+def test_using_shoal_changes_no_process_setting_and_leaks_no_thread_descriptor_or_child(way, agents, directory):
     path = ""
     if way.endswith("Client"):
         path = agents("service", labels={"cpu_count": 2}).start().ready().client().socket_path

@@ -13,7 +13,7 @@ def about_gpus(report):
     return " ".join(each["what"] for each in report["findings"] if each["check"] == "gpus")
 
 
-def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(machine, eventually, throughout):
+def test_gpu_claims_of_an_embedded_agent_are_forwarded_to_the_system_agent(machine, eventually, throughout):
     machine.service()
     app, shoal = machine.program("app"), machine.shoal
     assert app("(held := (block := agent.hold('w', gpus=0.5)).__enter__()).node") == "box"
@@ -46,7 +46,7 @@ def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(mach
 
 @pytest.mark.root
 @pytest.mark.parametrize("first", ["service", "program"])
-def test_a_program_that_sees_a_containers_boot_id_finds_the_service(machine, directory, eventually, first):
+def test_embedded_agent_finds_the_system_agent_despite_a_containers_boot_id(machine, directory, eventually, first):
     (directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
     script = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
     if first == "service":
@@ -58,7 +58,7 @@ def test_a_program_that_sees_a_containers_boot_id_finds_the_service(machine, dir
     eventually(lambda: machine.offering() == ["box"] and "box owns 1" in about_gpus(app("agent.call('doctor')")))
 
 
-def test_a_runtime_beside_the_service_is_supervised_by_its_own_labels(machine, eventually):
+def test_actor_on_an_embedded_agent_is_supervised_with_a_gpu_of_the_system_agent(machine, eventually):
     machine.service()
     app, shoal, nodes = machine.program("app"), machine.shoal, []
     app("keep(agent.published('tiny', 'a', 'handle'))")
@@ -81,7 +81,7 @@ def test_a_runtime_beside_the_service_is_supervised_by_its_own_labels(machine, e
         eventually(lambda: [worker.claim_id != first.claim_id for worker in shoal.workers("actor")] == [True])
 
 
-def test_a_program_gives_way_to_a_service_after_its_claim_and_process(machine, eventually, throughout):
+def test_embedded_agent_hands_its_gpu_to_a_new_system_agent_once_the_gpu_is_unused(machine, eventually, throughout):
     app = machine.program("app")
     assert app("(claim := keep(agent.hold('w', gpus=1))).node") == "app"
     machine.computes(os.getpid())
@@ -97,7 +97,7 @@ def test_a_program_gives_way_to_a_service_after_its_claim_and_process(machine, e
     assert app("keep(agent.reserve(gpus=1, node='app', wait=20)).node") == "box"
 
 
-def test_a_program_takes_over_when_the_owner_and_its_processes_have_gone(machine, eventually, throughout):
+def test_embedded_agent_takes_over_a_gpu_after_the_owning_agent_and_its_processes_exit(machine, eventually, throughout):
     first = machine.program("first")
     first("keep(agent.hold('w', gpus=1))")
     second = machine.program("second")
@@ -112,7 +112,7 @@ def test_a_program_takes_over_when_the_owner_and_its_processes_have_gone(machine
 
 
 @pytest.mark.long
-def test_the_next_run_of_a_killed_program_has_the_gpu_at_once(machine):
+def test_restarted_program_can_claim_the_gpu_of_its_killed_predecessor_at_once(machine):
     for name in ("first", "second", "third"):
         app = machine.program(name)
         assert app("keep(agent.hold('w', gpus=1)).node") == name
@@ -121,7 +121,7 @@ def test_the_next_run_of_a_killed_program_has_the_gpu_at_once(machine):
 
 
 @pytest.mark.long
-def test_programs_that_start_together_grant_once(machine, eventually):
+def test_embedded_agents_that_start_together_grant_a_shared_gpu_only_once(machine, eventually):
     programs = [machine.program(f"app{number}") for number in range(4)]
     claim = "agent.call('claim', {'claim_id': agent.token[0], 'gpus': 1})['granted']"
     assert sum(program(claim) for program in programs) == 1
@@ -129,7 +129,7 @@ def test_programs_that_start_together_grant_once(machine, eventually):
 
 
 @pytest.mark.long
-def test_an_owner_that_hangs_keeps_its_gpu_and_its_leases_outlast_it(machine, eventually, throughout):
+def test_gpu_of_a_hung_and_killed_agent_is_taken_over_only_after_its_leases_expire(machine, eventually, throughout):
     first = machine.program("first")
     first("1")
     assert machine.program("second")("agent.call('claim', {'claim_id': 'w', 'gpus': 1, 'ttl_s': 8})['name']") == "first"
@@ -142,14 +142,14 @@ def test_an_owner_that_hangs_keeps_its_gpu_and_its_leases_outlast_it(machine, ev
 
 
 @pytest.mark.long
-def test_a_program_leaves_the_gpu_to_a_service_of_an_older_release(machine, eventually):
+def test_embedded_agent_leaves_the_gpu_to_a_system_agent_of_an_older_release(machine, eventually):
     machine.service(release="5eba27e6")
     eventually(machine.offering)
     assert machine.program("app")("keep(agent.hold('w', gpus=1)).node") == "box"
 
 
 @pytest.mark.parametrize("release", [None, pytest.param("15f608c0", marks=pytest.mark.big)])
-def test_a_gpu_that_the_service_sets_aside_is_the_programs_and_granted_only_by_name(machine, eventually, release):
+def test_gpu_reserved_by_the_system_agent_is_granted_by_the_embedded_agent_only_if_named(machine, eventually, release):
     box, shoal = machine.service(reserve={"gpus": [0]}, release=release), machine.shoal
     eventually(lambda: shoal.find("gpu_nvidia"))
     app = machine.program("app")
@@ -171,7 +171,7 @@ def test_a_gpu_that_the_service_sets_aside_is_the_programs_and_granted_only_by_n
     assert machine.uuid not in about_gpus(machine.desk.call("doctor"))
 
 
-def test_two_services_and_other_clusters_only_get_warnings(machine, eventually, capfd):
+def test_gpu_shared_by_two_system_agents_or_two_clusters_only_causes_warnings(machine, eventually, capfd):
     box = machine.service()
     machine.service("twin")
     assert machine.program("app", cluster="other", seeds=[])("keep(agent.hold('w', gpus=1)).node") == "app"
@@ -182,7 +182,7 @@ def test_two_services_and_other_clusters_only_get_warnings(machine, eventually, 
     assert "another cluster" in about_gpus(box.call("doctor"))
 
 
-def test_an_unhealthy_worker_of_a_program_loses_the_gpu_that_the_service_granted(machine):
+def test_unhealthy_worker_of_an_embedded_agent_loses_its_gpu_claim_at_the_system_agent(machine):
     machine.service()
     app = machine.program("app")
     assert app("(held := keep(agent.hold('w', gpus=0.5))).node") == "box"

@@ -45,7 +45,7 @@ def run(body, **gossip):
     return done
 
 
-def test_nothing_global_changes_and_a_stall_is_logged_with_its_remedy():
+def test_agent_thread_changes_no_global_state_and_logs_a_gil_stall_with_advice():
     done = run("""
         def state():
             return [
@@ -70,7 +70,7 @@ def test_nothing_global_changes_and_a_stall_is_logged_with_its_remedy():
     assert "AgentProcess(config)" in warning
 
 
-def test_no_processor_of_the_host_stops_the_agent():
+def test_failing_structlog_processor_of_the_host_program_does_not_stop_the_agent():
     done = run("""
         logging.basicConfig(level="INFO", stream=sys.stdout)
         formatter = logging.Formatter("%(name)s %(message)s %(name_)s", defaults={"name_": ""})
@@ -84,7 +84,7 @@ def test_no_processor_of_the_host_stops_the_agent():
 
 
 @pytest.mark.long
-def test_with_a_child_process_the_node_and_its_claims_outlast_a_stall():
+def test_agent_process_keeps_the_node_and_its_claims_alive_while_the_host_holds_the_gil():
     with AgentThread(Config.of(settings("other"))) as other:
         kinds = []
         other.on_change(lambda change: kinds.append(change.kind))
@@ -100,7 +100,7 @@ def test_with_a_child_process_the_node_and_its_claims_outlast_a_stall():
     assert "failed" not in kinds
 
 
-def test_the_child_survives_ctrl_c_and_ends_with_a_killed_host_that_has_forked():
+def test_agent_process_survives_ctrl_c_and_exits_when_its_host_program_is_killed():
     body = """
         socket.setdefaulttimeout(0.01)
         signal.signal(signal.SIGINT, lambda *_: None)
@@ -127,7 +127,7 @@ def test_the_child_survives_ctrl_c_and_ends_with_a_killed_host_that_has_forked()
             os.killpg(host.pid, signal.SIGKILL)
 
 
-def test_a_child_waits_for_the_port_while_that_of_a_killed_host_leaves():
+def test_agent_process_waits_for_a_port_still_held_by_the_agent_of_a_killed_program():
     """A peer that hangs makes the leave take its full time."""
     body = """
         with AgentProcess(config) as agent:
@@ -153,7 +153,7 @@ def test_a_child_waits_for_the_port_while_that_of_a_killed_host_leaves():
             assert agent.show().addr == address
 
 
-def test_the_errors_of_a_child_are_raised_in_its_host(monkeypatch):
+def test_agent_process_errors_are_raised_in_the_host_program(monkeypatch):
     with AgentProcess(Config.of(settings())) as first:
         with pytest.raises(AddressInUse):
             AgentProcess(Config.of(settings(bind=first.show().addr))).start()

@@ -99,7 +99,7 @@ def test_a_forked_child_keeps_neither_port_nor_lock_nor_socket(host, tmp_path):
         Client(str(tmp_path / "api.sock")).status()
 
 
-def test_a_restart_beside_a_child_of_the_last_run_begins_at_once(host, tmp_path):
+def test_agent_restarts_at_once_while_a_forked_child_of_the_previous_run_is_alive(host, tmp_path):
     first = host(FORKING)
     first.stdout.readline()
     first.stdout.readline()
@@ -116,7 +116,7 @@ def test_a_restart_beside_a_child_of_the_last_run_begins_at_once(host, tmp_path)
     assert second.wait(PATIENCE) == 0
 
 
-def test_a_child_may_have_an_agent_of_its_own(host):
+def test_forked_child_can_start_its_own_embedded_agent(host):
     process = host("""
     async def main(config):
         async with open_agent(config) as agent:
@@ -188,7 +188,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_ctrl_c_during_a_task_of_the_agent_interrupts_the_body(host, tmp_path, place):
+def test_ctrl_c_inside_an_agent_task_interrupts_the_host_code_and_stops_the_agent_cleanly(host, tmp_path, place):
     module, name, act = PLACES[place]
     process = host(INTERRUPTED.format(module=module, name=name, act=act))
     out = process.communicate(timeout=PATIENCE)[0]
@@ -197,7 +197,7 @@ def test_ctrl_c_during_a_task_of_the_agent_interrupts_the_body(host, tmp_path, p
     assert not (tmp_path / "api.sock").exists(), "the agent has ended regularly"
 
 
-def test_the_others_see_an_interrupted_host_leave(host, tmp_path):
+def test_peers_see_a_graceful_leave_when_the_host_program_gets_ctrl_c(host, tmp_path):
     process = host("""
     other = Config.of({
         "node": {"name": "other"}, "gossip": {"bind": "127.0.0.1:0", "profile": "local"}, "api": "none",
@@ -228,7 +228,7 @@ def test_the_others_see_an_interrupted_host_leave(host, tmp_path):
     assert time.monotonic() - began < PATIENCE
 
 
-def test_a_forked_child_can_leave_the_blocks_of_an_agent_thread(host):
+def test_forked_child_exits_inherited_with_blocks_without_releasing_the_parents_claims(host):
     process = host(
         """
         from shoal.agent import AgentThread
@@ -267,7 +267,7 @@ importlib.import_module({loop!r}).run(main({api!r}))
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_runtimes_and_claims_end_with_their_process_although_its_child_lives(host, agents, eventually, loop):
+def test_runtimes_and_claims_are_released_when_their_process_dies_despite_a_live_fork(host, agents, eventually, loop):
     pytest.importorskip(loop)
     agent = agents("one").start().ready()
     process = host(HOLDING.format(loop=loop, api=str(agent.socket)))
@@ -297,7 +297,7 @@ def test_agent_threads_run_until_the_last_thread_of_the_program_has_ended(host):
     assert process.communicate(timeout=PATIENCE)[0] == "DeadlinePassed\n"
 
 
-def test_an_agent_thread_belongs_to_the_process_that_starts_it(host):
+def test_agent_thread_created_before_a_fork_can_be_started_and_stopped_in_the_child(host):
     process = host("""
     from shoal.agent import AgentThread
 

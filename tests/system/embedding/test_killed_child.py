@@ -37,7 +37,7 @@ def kill(agent):
     os.kill(pid, signal.SIGKILL)
 
 
-def test_claims_on_its_transient_node_are_lost_in_every_process():
+def test_killing_a_transient_agent_process_marks_its_claims_lost_in_every_client_process():
     with AgentThread(config("desk")) as desk, AgentProcess(config("app", [desk.status()["addr"]])) as app:
         app.wait(2, PATIENCE, cpus=0.1)
         with (
@@ -57,7 +57,7 @@ def test_claims_on_its_transient_node_are_lost_in_every_process():
             app.close()  # or else the block would wait for a release
 
 
-def test_a_stored_claim_outlasts_the_restart(tmp_path):
+def test_claim_survives_a_kill_and_restart_of_an_agent_process_with_a_state_directory(tmp_path):
     settings = config("app", api={"socket": str(tmp_path / "app.sock")}, state_dir=str(tmp_path / "state"))
     with AgentProcess(settings) as app, app.reserve(**WANTED) as claim:
         kill(app)

@@ -47,7 +47,7 @@ print(os.waitpid(child, 0)[1])
         ("client.replica().find('arch')", "contradictions.py"),
     ],
 )
-def test_a_child_that_is_forked_during_the_first_call_can_make_it_too(agents, call, module):
+def test_child_forked_during_a_lazy_import_can_make_the_same_call(agents, call, module):
     assert run(FORKING, agents("one").start().ready().socket, call, module) == "0\n"
 
 
@@ -71,7 +71,7 @@ def test_an_embedded_agent_answers_without_a_free_descriptor():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-def test_a_daemon_without_a_free_descriptor_says_try_again_and_answers_later(agents):
+def test_agent_out_of_file_descriptors_raises_try_again_and_recovers_later(agents):
     agent = agents("one").start().ready()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with agent.client() as client:

@@ -25,7 +25,9 @@ def config(directory):
     return config
 
 
-async def test_it_starts_beside_another_programs_agent_if_it_can(config, monkeypatch, capfd):
+async def test_open_local_agent_starts_a_separate_agent_if_another_program_runs_the_existing_agent(
+    config, monkeypatch, capfd
+):
     structlog.reset_defaults()  # after another test's `capture_logs`, the agent would log as its host has configured
     with AgentProcess(config("first", "key", bind="127.0.0.1:0")) as first:
         address = first.show().addr
@@ -63,7 +65,7 @@ async def test_it_starts_beside_another_programs_agent_if_it_can(config, monkeyp
             assert agent.socket_path == "", "its jobs must not go into another cluster"
 
 
-async def test_a_second_program_supervises_a_command_and_the_shared_name_means_the_first(
+async def test_second_program_with_the_same_node_name_runs_its_workers_on_the_first_programs_agent(
     config, directory, monkeypatch
 ):
     monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))

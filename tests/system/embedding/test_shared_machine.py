@@ -20,7 +20,7 @@ def wait_for_records(shoal, count):
     shoal.wait(count, 30, requirement="cpu_count>=1, hostname")
 
 
-def test_cpus_and_memory_are_granted_once_and_a_waiter_wakes_at_a_release(machine, eventually):
+def test_cpus_and_memory_are_granted_once_across_agents_on_the_same_machine(machine, eventually):
     box, shoal = machine.service(), machine.shoal
     app = machine.program("app")
     wait_for_records(shoal, 2)
@@ -40,7 +40,7 @@ def test_cpus_and_memory_are_granted_once_and_a_waiter_wakes_at_a_release(machin
         assert waiter.result()["ok"]
 
 
-def test_the_services_name_does_not_get_its_reserved_gpu_from_a_program_of_that_name(machine, eventually):
+def test_reserved_gpu_is_not_granted_by_a_node_name_that_system_and_embedded_agent_share(machine, eventually):
     machine.service(reserve={"gpus": [0]})
     shoal, app = machine.shoal, machine.program("box")
     app_id = app("agent.show().node_id")
@@ -51,7 +51,7 @@ def test_the_services_name_does_not_get_its_reserved_gpu_from_a_program_of_that_
     assert shoal.call("reserve", {"claim_id": "by-id", "gpus": 1, "node": app_id})["ok"]
 
 
-def test_a_program_follows_the_drain_of_the_service_whose_name_it_has(machine, eventually):
+def test_embedded_agent_drains_together_with_the_system_agent_of_the_same_name(machine, eventually):
     box, shoal = machine.service(), machine.shoal
     app = machine.program("box")
     app_id = app("keep(agent.hold('w', cpus=0.1)).node_id")
@@ -78,7 +78,7 @@ def test_a_program_follows_the_drain_of_the_service_whose_name_it_has(machine, e
 
 
 @pytest.mark.long
-def test_a_neighbour_that_hangs_keeps_its_grants_and_one_that_has_crashed_does_not(machine):
+def test_grants_of_another_agent_on_the_machine_count_while_it_hangs_but_not_after_it_dies(machine):
     box = machine.service()
     app = machine.program("app")
     wait_for_records(machine.shoal, 2)
@@ -95,7 +95,7 @@ def test_a_neighbour_that_hangs_keeps_its_grants_and_one_that_has_crashed_does_n
 
 
 @pytest.mark.big
-def test_a_program_heeds_a_service_of_release_0_5_without_gpus(machine, eventually):
+def test_embedded_agent_respects_claims_and_cordon_of_a_0_5_system_agent_without_gpus(machine, eventually):
     machine.driver.set()
     box = machine.service(release="15f608c0")
     app = machine.program("app")
@@ -107,7 +107,7 @@ def test_a_program_heeds_a_service_of_release_0_5_without_gpus(machine, eventual
     eventually(lambda: app("agent.show().schedulable") == "cordoned")
 
 
-def test_a_program_inherits_only_for_from_its_first_packet_on(machine, eventually):
+def test_embedded_agent_inherits_the_only_for_setting_of_the_system_agent_from_the_start(machine, eventually):
     box = machine.service(node={"only_for": "owner"}, labels={"owner": "ann"})
     shoal = machine.shoal
     with contextlib.closing(shoal.stream("watch", {})) as events:

@@ -59,7 +59,9 @@ def assert_nothing_is_left(desk, eventually):
     assert sum(map(len, files)) < 4096
 
 
-def test_runs_that_have_ended_block_nothing_and_leave_the_lists(desk, eventually, shoal, directory):
+def test_exited_transient_agents_leave_the_member_list_and_do_not_block_key_rotation(
+    desk, eventually, shoal, directory
+):
     run_script(desk, 2)
     eventually(lambda: sum(desk.status()["members"][state] for state in ("alive", "suspect")) == 1)
     assert not desk.call("workers")["workers"]
@@ -70,7 +72,7 @@ def test_runs_that_have_ended_block_nothing_and_leave_the_lists(desk, eventually
 
 
 @pytest.mark.big
-def test_after_1000_runs_memory_and_state_are_bounded(desk, eventually):
+def test_agent_memory_and_state_stay_bounded_after_1000_transient_peers(desk, eventually):
     resident = []
     for runs in (1000, 600):  # the first ones fill the tables that have a limit
         run_script(desk, runs)
@@ -80,7 +82,7 @@ def test_after_1000_runs_memory_and_state_are_bounded(desk, eventually):
     assert resident[1] - resident[0] < 2 << 20
 
 
-def test_forget_takes_all_gone_namesakes_and_spares_the_living_one(agents, eventually):
+def test_forget_by_name_removes_all_departed_nodes_of_that_name_and_keeps_the_live_node(agents, eventually):
     desk = agents("desk").start().ready()
     twins = [agents(f"twin{n}", node={"name": "twin"}, gossip={"seeds": [desk.address]}).start() for n in range(3)]
     eventually(lambda: [row["name"] for row in desk.call("members")["nodes"]].count("twin") == 3)

@@ -43,7 +43,7 @@ def run(body, first=""):
     return done.stdout
 
 
-def test_a_gevent_worker_of_gunicorn_has_an_agent_process_that_ends_with_it(tmp_path):
+def test_agent_process_works_in_a_gunicorn_gevent_worker_and_exits_with_the_worker(tmp_path):
     application = """
         agent = AgentProcess(config).start()
         def application(_environment, respond):
@@ -69,7 +69,7 @@ def test_a_gevent_worker_of_gunicorn_has_an_agent_process_that_ends_with_it(tmp_
     assert not agent.is_running()
 
 
-def test_under_gevent_an_agent_thread_names_agent_process():
+def test_agent_thread_refuses_to_start_under_gevent_and_suggests_agent_process():
     body = """
         try:
             AgentThread(config).start()
@@ -81,7 +81,7 @@ def test_under_gevent_an_agent_thread_names_agent_process():
     assert "AgentProcess" in told
 
 
-def test_with_sockets_of_gevent_and_real_threads_a_claim_is_kept_and_greenlets_run_during_a_wait():
+def test_client_keeps_its_claim_and_blocks_no_greenlet_under_partial_gevent_patching():
     body = """
         import gevent, threading
         with AgentProcess(config) as shoal:
@@ -105,7 +105,7 @@ def test_with_sockets_of_gevent_and_real_threads_a_claim_is_kept_and_greenlets_r
     assert run(body, first=as_grequests) == "first False\nTrue\n"
 
 
-def test_under_gevent_a_login_gets_its_pipes():
+def test_output_of_the_ssh_process_is_readable_under_gevent():
     body = """
         from shoal.agent.jobs.system import events, ssh
         ssh.shoal_command_line = lambda *_: ["/bin/echo", "hello"]
@@ -116,7 +116,9 @@ def test_under_gevent_a_login_gets_its_pipes():
 
 
 @pytest.mark.parametrize(("executable", "started_as"), [("app", "app.py"), ("python-tool", "python-tool")])
-def test_a_frozen_program_does_not_start_itself(monkeypatch, tmp_path, executable, started_as):
+def test_frozen_executable_refuses_to_spawn_an_agent_process_or_job_queue(
+    monkeypatch, tmp_path, executable, started_as
+):
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     monkeypatch.setattr(sys, "executable", str(tmp_path / executable))
     monkeypatch.setattr(sys, "argv", [started_as])
@@ -141,7 +143,7 @@ def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkey
     ],
     ids=["command", "agent"],
 )
-def test_shoals_own_processes_stop_ignoring_sigchld(start):
+def test_cli_and_daemon_reset_an_ignored_sigchld_to_the_default(start):
     body = f"signal.signal(signal.SIGCHLD, signal.SIG_IGN); {start}; print(int(signal.getsignal(signal.SIGCHLD)))"
     assert run(body).split()[-1] == str(int(signal.SIG_DFL))
 
@@ -156,7 +158,7 @@ def test_an_agent_keeps_the_sigchld_handler_of_a_program_that_runs_it():
     assert run(body) == "True\n"
 
 
-def test_a_fork_closes_no_file_that_has_the_number_of_a_closed_connection():
+def test_fork_does_not_close_a_file_that_reuses_the_descriptor_of_a_closed_connection():
     body = """
         from shoal.agent import Client
         with AgentProcess(config) as agent:
@@ -176,7 +178,7 @@ def test_a_fork_closes_no_file_that_has_the_number_of_a_closed_connection():
     assert run(body) == "True\n"
 
 
-def test_a_fork_forgets_a_connection_whose_descriptor_was_closed():
+def test_client_reconnects_after_a_fork_if_its_descriptor_was_closed_before_the_fork():
     body = """
         from shoal.agent import Client
         with AgentProcess(config) as agent:
@@ -196,7 +198,7 @@ def test_a_fork_forgets_a_connection_whose_descriptor_was_closed():
     assert run(body) == "True\n"
 
 
-def test_a_client_closes_no_file_of_a_child_that_has_closed_all_descriptors():
+def test_client_closes_no_unrelated_file_in_a_child_that_closed_all_descriptors():
     body = """
         with AgentProcess(config) as agent:
             agent.show()

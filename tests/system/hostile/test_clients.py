@@ -114,7 +114,7 @@ def test_invalid_requests_are_refused_and_counted_and_leak_nothing(one, eventual
     assert "Traceback" not in one.output()
 
 
-def test_damaged_requests_give_answers_or_typed_errors(one, eventually):
+def test_corrupted_requests_get_a_result_or_an_error_response_and_leak_nothing(one, eventually):
     """Requests are truncated, repeated, reordered or have a flipped bit; many are sent on one connection."""
     chance = random.Random(4)
     whole = [
@@ -178,7 +178,7 @@ def test_clients_that_never_finish_or_never_read_do_not_keep_an_administrator_ou
     assert "api.exhausted" not in one.output()
 
 
-def test_a_client_that_asks_and_does_not_read_costs_a_bounded_amount(one):
+def test_client_that_never_reads_responses_gets_backpressure_and_bounded_memory(one):
     """Sends megabytes of requests whose answers are megabytes. The agent makes only this client wait."""
     chance = random.Random(5)
     one.call("labels_set", {"labels": {f"word-{n}": chance.randbytes(60).hex() for n in range(60)}})
@@ -199,7 +199,7 @@ def test_a_client_that_asks_and_does_not_read_costs_a_bounded_amount(one):
 
 
 @pytest.mark.long
-def test_clients_that_die_leave_nothing_in_the_agent():
+def test_clients_that_die_leak_no_descriptors_or_tasks_in_the_agent():
     """Runs a few seconds of the soak that `tests/bench/soak.py` runs for half an hour."""
     done = subprocess.run([sys.executable, SOAK, "2", "200"], capture_output=True, text=True, check=True, timeout=120)
     found = json.loads(done.stdout)

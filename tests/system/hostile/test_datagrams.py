@@ -94,7 +94,7 @@ def by_stream(to, data):
 
 
 @pytest.mark.parametrize("send", [by_datagram, by_stream])
-def test_http_and_random_bytes_are_logged_once_with_their_address_and_nothing_else_happens(pair, eventually, send):
+def test_http_or_random_bytes_on_the_gossip_port_are_refused_and_logged_once(pair, eventually, send):
     """Unit tests of the core check the log limit over minutes, with a simulated clock."""
     one, two = pair
     before = [(agent.states(), agent.status()["members"]) for agent in pair]
@@ -115,7 +115,7 @@ def test_http_and_random_bytes_are_logged_once_with_their_address_and_nothing_el
     assert [(agent.states(), agent.status()["members"]) for agent in pair] == before
 
 
-def test_junk_connections_are_counted_and_held_in_bounds(pair, eventually):
+def test_junk_tcp_connections_are_counted_and_do_not_grow_the_agents_memory(pair, eventually):
     one, two = pair
     to, chance = place(one), random.Random(8)
     shapes = (

@@ -45,7 +45,7 @@ def forgeries(agent, victim, chance):
         yield wire.pack_message(wire.SYNC, speaker, rows)
 
 
-def test_a_forged_source_gets_no_more_than_was_sent_in_its_name(spread_out, network, victim, eventually):
+def test_packets_with_a_spoofed_source_address_are_not_amplified(spread_out, network, victim, eventually):
     agents = one, *_ = spread_out(*NAMES)
     before = one.rows()
     with Recorder(network.switch, "one") as way_in, Recorder(network.switch, "victim") as heard:

@@ -93,7 +93,7 @@ class Asking(threading.Thread):
         return max(self.took)
 
 
-def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, joined, eventually):
+def test_agent_stays_responsive_during_a_flood_of_forged_members(agents, joined, eventually):
     one = agents("one").start().ready()
     liar = joined("liar", one)
     asking = Asking(one)
@@ -109,7 +109,7 @@ def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, joined
     assert "127.0.9.1" not in json.dumps(kept), "addresses that never answered are not stored"
 
 
-def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, joined, eventually):
+def test_leave_message_from_an_unverified_unknown_sender_is_ignored(agents, joined, eventually):
     one = agents("one").start().ready()
     two = joined("two", one)
     before, stranger = speaker(two), SenderStatus(b"\7" * 16, 1, 0)
@@ -122,7 +122,7 @@ def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, j
     assert speaker(two) == before
 
 
-def test_a_frame_that_no_agent_sends_is_not_read(agents, eventually):
+def test_frame_above_the_size_limit_is_refused(agents, eventually):
     one = agents("one", node={"state_dir": ""}).start().ready()
     frame = push(one, MAX_FRAME_BYTES // 39, 1)
     assert len(frame) > MAX_FRAME_BYTES

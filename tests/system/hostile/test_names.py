@@ -64,7 +64,7 @@ def members(agent):
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.long if at % 4 else ()) for at, name in enumerate(HOSTILE)]
 )
-def test_such_a_member_is_shown_by_its_id(met, shoal, name):
+def test_member_whose_name_is_a_shell_command_is_shown_by_its_id(met, shoal, name):
     seed, _, bad = met(name)
     assert sorted(row["name"] for row in members(seed)) == ["", "good-one", "good-two"]
     words = shoal("members", "-o", "name", agent=seed).stdout.split("\n")
@@ -143,7 +143,7 @@ def terminal(directory, clean_environment):
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("name", [HOSTILE[0], pytest.param(HOSTILE[1], marks=pytest.mark.long)])
-def test_a_shell_that_completes_names_runs_nothing(met, terminal, shell, name):
+def test_shell_completion_does_not_execute_a_malicious_node_name(met, terminal, shell, name):
     seed, _, bad = met(name)
     typed, place = terminal(shell, seed)
     # Fish shows its list in a pager that redraws the screen. `complete -C` prints the same list.
@@ -155,7 +155,7 @@ def test_a_shell_that_completes_names_runs_nothing(met, terminal, shell, name):
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_prefix_is_completed_in_place(agents, terminal, shell):
+def test_tab_completes_a_node_name_or_flag_from_its_prefix(agents, terminal, shell):
     typed, _ = terminal(shell, agents("only-one", node={"state_dir": ""}).start().ready())
     assert "only-one" in typed.type("shoal show on\t", "only-one")
     assert "--profile" in typed.type("\x15shoal simulate --prof\t", "--profile")

@@ -67,7 +67,7 @@ class AgedUser:
 
 
 @pytest.mark.parametrize("shares_home", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_after_90_days_only_the_default_logs_of_old_tasks_are_gone(make_lab, tmp_path, eventually, shares_home):
+def test_cleanup_deletes_only_old_default_logs_of_finished_tasks(make_lab, tmp_path, eventually, shares_home):
     def stop_queue(node):
         for queue in user.queues(node):
             queue.terminate()
@@ -104,7 +104,7 @@ def test_after_90_days_only_the_default_logs_of_old_tasks_are_gone(make_lab, tmp
 
 
 @pytest.mark.parametrize(("stores", "descriptors"), [(300, 256), pytest.param(1100, 1024, marks=pytest.mark.big)])
-def test_job_commands_work_with_more_stores_than_descriptors(lab, tmp_path, stores, descriptors):
+def test_job_commands_work_with_more_job_databases_than_file_descriptors(lab, tmp_path, stores, descriptors):
     spec = JobSpec(arguments=[b"true"], directory=b"/", variables={}, request={})
     JobStore(str(tmp_path)).close()
     for job in range(1, stores + 1):

@@ -17,7 +17,7 @@ def shoal(lab, capsys):
     return shoal
 
 
-def test_half_a_gpu_is_claimed_anywhere_shown_renewed_and_released_by_a_prefix(shoal):
+def test_half_gpu_claim_can_be_listed_and_then_renewed_and_released_by_id_prefix(shoal):
     code, out, _ = shoal("claim --anywhere --require node.name=away --gpus 0.5 --cpus 500m --note book -o json")
     (claim,) = json.loads(out)["claims"]
     assert (code, claim["name"], claim["cpus"], claim["gpu_share"]) == (0, "away", 0.5, 0.5)
@@ -35,7 +35,7 @@ def test_half_a_gpu_is_claimed_anywhere_shown_renewed_and_released_by_a_prefix(s
     assert shoal("release never-there")[0] == 0
 
 
-def test_a_group_is_all_or_nothing_and_is_released_by_its_id(shoal, lab):
+def test_gang_claim_is_all_or_nothing_and_is_released_by_its_group_id(shoal, lab):
     code, out, _ = shoal("claim --anywhere --gpus 1 --copies 5 -o json")
     assert (code, json.loads(out)["claims"], lab.claims()) == (3, [], [])
     code, out, _ = shoal("claim --anywhere --gpus 1 --copies 2 --strategy strict-spread --id pair")
@@ -60,12 +60,12 @@ def test_a_group_is_all_or_nothing_and_is_released_by_its_id(shoal, lab):
         ("wait --members 1 --timeout 2d", "at most 24h"),
     ],
 )
-def test_a_request_that_cannot_be_meant_changes_nothing(shoal, lab, line, word):
+def test_invalid_resource_request_exits_with_2_and_claims_nothing(shoal, lab, line, word):
     code, out, err = shoal(line)
     assert (code, out, word in err, lab.claims()) == (2, "", True, []), err
 
 
-def test_wait_and_drain_wait_for_a_release(shoal, eventually):
+def test_wait_and_drain_commands_block_until_a_claim_is_released(shoal, eventually):
     assert shoal("claim --gpus 0.5 --id x")[0] == 0
     try:
         assert shoal("wait --gpus 2 --require node.name=home --timeout 0.3")[0] == 75
@@ -77,7 +77,7 @@ def test_wait_and_drain_wait_for_a_release(shoal, eventually):
     assert shoal("wait --gpus 2 --members 2")[:2] == (0, "2 nodes have 2 GPUs free\n")
 
 
-def test_small_and_printed_amounts_of_memory_reach_another_node(shoal):
+def test_memory_claims_of_20mib_and_24g_are_granted_on_a_remote_node(shoal):
     for typed, least in (("20MiB", 20), ("24G", 24_525)):
         code, out, err = shoal(f"claim --anywhere --require node.name=away --gpu-memory {typed} --id x -o json")
         assert (code, json.loads(out)["claims"][0]["gpu_memory_mb"], shoal("release x")[0]) == (0, least, 0), err
@@ -85,13 +85,13 @@ def test_small_and_printed_amounts_of_memory_reach_another_node(shoal):
     assert "needs 24576MiB on one GPU, has 24564MiB, 12MiB short" in shoal("find --gpu-memory 24GiB")[2]
 
 
-def test_a_bare_amount_that_a_release_accepted_works_with_a_warning(shoal):
+def test_memory_amount_without_a_unit_means_mib_and_prints_a_warning(shoal):
     warning = "warning: --memory 64 means 64 MiB; write 64GiB or 64MiB\n"
     assert shoal("claim away --memory 64 --id x")[::2] == shoal("place --memory 64")[::2] == (0, warning)
     assert shoal("release x")[0] == 0
 
 
-def test_tables_name_the_user_and_a_node_that_takes_no_work(shoal):
+def test_gpus_table_marks_a_cordoned_node_and_claims_table_names_the_user(shoal):
     shoal("claim away --cpus 1 --id x")
     shoal("cordon")
     try:
@@ -103,7 +103,7 @@ def test_tables_name_the_user_and_a_node_that_takes_no_work(shoal):
         shoal("release x")
 
 
-def test_a_demand_that_never_fits_is_explained_with_useful_advice(shoal):
+def test_request_for_more_gpus_than_any_node_has_is_explained_with_advice(shoal):
     code, out, _ = shoal("explain --gpus 4 away")
     assert (code, "away does not fit\n  not enough GPUs" in out) == (6, True)
     code, _, err = shoal("wait --gpus 8 --timeout 0.4")
@@ -112,7 +112,7 @@ def test_a_demand_that_never_fits_is_explained_with_useful_advice(shoal):
 
 
 @pytest.mark.parametrize(("line", "hint"), [("exec --node a true", "mean --on?"), ("claim --on a", "claim ... NODE")])
-def test_a_guessed_option_for_the_node_gets_the_real_form(shoal, capsys, line, hint):
+def test_wrong_flag_for_choosing_a_node_gets_a_hint_with_the_right_syntax(shoal, capsys, line, hint):
     with pytest.raises(SystemExit):
         shoal(line)
     assert hint in capsys.readouterr().err
@@ -129,7 +129,7 @@ def test_a_guessed_option_for_the_node_gets_the_real_form(shoal, capsys, line, h
         "wait --timeout 0.1 --require",
     ],
 )
-def test_a_version_without_its_point_is_told_once_whether_or_not_a_node_matches(shoal, command):
+def test_cuda_version_without_a_dot_gets_one_hint_whether_or_not_a_node_matches(shoal, command):
     for requirement in ("cuda>=130", "cuda>=130|cpu_count>=1"):
         code, out, err = shoal(f"{command} {requirement}")
         assert (out + err).count("did you mean cuda>=13.0?") == 1
@@ -137,20 +137,20 @@ def test_a_version_without_its_point_is_told_once_whether_or_not_a_node_matches(
         assert (code, shoal(f"release {command.split()[2]}")[0]) == (0, 0)
 
 
-def test_a_refused_job_is_told_once_of_a_version_without_its_point(shoal):
+def test_refused_exec_prints_one_hint_about_a_cuda_version_without_a_dot(shoal):
     assert shoal("exec --gpus 1 --require cuda>=130 true")[2].count("did you mean cuda>=13.0?") == 1
 
 
-def test_a_long_claim_on_another_node_blames_the_missing_key(shoal):
+def test_long_lease_on_a_remote_node_is_refused_because_the_cluster_has_no_key(shoal):
     code, _, err = shoal("claim away --gpus 1 --ttl 8h")
     assert (code, "needs a cluster with a key" in err, "admin" in err) == (77, True, False)
 
 
-def test_a_job_without_gpus_takes_its_one_cpu(lab):
+def test_job_with_zero_gpus_gets_one_openmp_thread(lab):
     assert lab.run("--gpus", "0", "printenv", "OMP_NUM_THREADS")[:2] == (0, b"1\n")
 
 
-def test_a_node_that_does_not_answer_is_named_and_the_rest_is_shown(shoal, lab, eventually):
+def test_gpus_command_names_an_unresponsive_node_and_still_lists_the_other_gpus(shoal, lab, eventually):
     lab.away.send(signal.SIGSTOP)
     try:
         code, out, err = shoal("gpus")

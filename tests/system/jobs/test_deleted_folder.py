@@ -14,7 +14,9 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 
 @pytest.mark.parametrize("ending", ["done", "cancelled"])
-def test_the_task_is_followed_to_its_end_and_runs_once(lab, eventually, monkeypatch, tmp_path, ending):
+def test_task_is_tracked_and_not_rerun_when_its_runners_directory_is_deleted(
+    lab, eventually, monkeypatch, tmp_path, ending
+):
     monkeypatch.setenv("XDG_STATE_HOME", lab.variables["XDG_STATE_HOME"])
     monkeypatch.setenv("SHOAL_SSH", lab.variables["SHOAL_SSH"])
     script = "echo $PPID >>keepers; until [ -e go ]; do sleep 0.05; done"

@@ -86,7 +86,7 @@ result += [each.result() for each in requests]
         assert run(program) == [200] * 8
 
 
-def test_a_worker_on_loopback_gives_way_and_its_request_and_job_get_the_advice(hosts):
+def test_worker_listening_only_on_loopback_fails_with_advice_and_frees_its_gpus(hosts):
     _, lab, run = hosts
     sound, broken = run("""
 serve({"broken": "127.0.0.1", "sound": ""}, gpus=2)

@@ -59,7 +59,7 @@ def user(lab, tmp_path, monkeypatch, capfd):
         user.on(node, "cancel --all")
 
 
-def test_in_a_shared_home_ids_are_unique_and_work_from_any_node(user):
+def test_job_ids_are_unique_and_usable_from_any_node_with_a_shared_home_directory(user):
     first, second = user.submit("home", "-- echo hello"), user.submit("home", "--name long -- sleep 300")
     user.on("away", f"wait --job {first}")
     own = user.submit("away", f"--after {first} -- sleep 300")
@@ -81,7 +81,7 @@ def test_in_a_shared_home_ids_are_unique_and_work_from_any_node(user):
     assert user.on("away", "cancel --all --everywhere").out.startswith("6@home cancelled")
 
 
-def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_itself(user, eventually):
+def test_without_a_shared_home_job_ids_are_per_node_and_jobs_names_the_other_nodes(user, eventually):
     user.separate_homes()
     assert user.submit("away", "--on away -- sleep 300") == "1"
     cancel = f"XDG_STATE_HOME={user.homes['away']} {SHOAL} cancel $SHOAL_JOB"
@@ -95,7 +95,9 @@ def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_it
     assert (user.states("home"), user.states("away")) == ({"1": "cancelled"}, {"1": "running"})
 
 
-def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, monkeypatch, capfd, eventually):
+def test_job_queue_of_a_dead_node_can_be_listed_and_taken_over_by_another_node(
+    make_lab, tmp_path, monkeypatch, capfd, eventually
+):
     (example,) = pages.left_to(__file__, "docs/guides/remove-machines.md")
     look, take_over = (line.removeprefix("shoal ").replace("alpha", "home") for line in example.commands)
     with make_lab() as lab:
@@ -131,7 +133,7 @@ def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, mo
         assert user.on("away", "logs 3").out == "1\n2\n"
 
 
-def test_all_work_of_one_user_is_cancelled_through_the_agents(user, eventually):
+def test_cancel_all_everywhere_cancels_the_jobs_claims_and_waiting_requests_of_a_user(user, eventually):
     lab, name = user.lab, getpass.getuser()
     user.submit("home", "--on away --gpus 2 -- sleep 300")
     eventually(lab.claims, "the job's claim")

@@ -31,34 +31,34 @@ def test_arguments_directory_variables_and_input_arrive_unchanged(lab, node):
 
 
 @pytest.mark.parametrize(("script", "expected"), [("exit 255", 255), ("kill -9 $$", 137)])
-def test_the_exit_code_is_the_commands_own(lab, node, script, expected):
+def test_exec_returns_the_exit_code_of_the_command(lab, node, script, expected):
     assert lab.run("--on", node, "sh", "-c", f"echo out; echo err >&2; {script}") == (expected, b"out\n", b"err\n")
 
 
-def test_a_missing_program_is_named(lab, node):
+def test_exec_error_names_the_missing_program(lab, node):
     message = f"shoal: cannot run 'no such' on {node}: command not found\n"
     assert lab.run("--on", node, "--", "no such") == (127, b"", message.encode())
 
 
-def test_much_binary_data_passes_in_both_directions(lab):
+def test_exec_passes_large_binary_data_through_stdin_and_stdout(lab):
     data = os.urandom(5 << 20)
     assert lab.run("--on", "away", "cat", data=data) == (0, data, b"")
 
 
-def test_output_and_errors_in_one_file_keep_their_order(lab):
+def test_stdout_and_stderr_redirected_to_one_file_keep_their_order(lab):
     script = "for i in $(seq 200); do echo $i; echo $i >&2; done"
     _, out, _ = lab.run("--on", "away", "sh", "-c", script, stderr=subprocess.STDOUT)
     assert out.split() == [b"%d" % (number // 2) for number in range(2, 402)]
 
 
-def test_a_closed_output_ends_the_command(lab, node):
+def test_closing_the_stdout_of_exec_kills_the_command_with_sigpipe(lab, node):
     process = lab.start("--on", node, "yes")
     process.stdout.readline()
     process.stdout.close()
     assert process.wait(45) == 128 + signal.SIGPIPE
 
 
-def test_output_that_cannot_be_written_is_a_failure(lab):
+def test_exec_fails_when_its_stdout_is_on_a_full_disk(lab):
     with open("/dev/full", "wb") as full:  # noqa: PTH123
         code, _, err = lab.run("--on", "away", "echo", "result", stdout=full)
     assert (code, err) == (1, b"shoal: cannot write the command's output: No space left on device\n")
@@ -76,7 +76,7 @@ def test_signals_reach_the_command_once_also_behind_unread_input(lab, node):
     assert (process.stdout.read(), process.wait(45)) == (b"", 7)
 
 
-def test_processes_that_the_command_leaves_end_before_its_claim(lab):
+def test_leftover_child_processes_are_stopped_before_the_claim_is_released(lab):
     family = lab.family("--on", "home")
     assert family.finish() == (0, b"got line\n", f"shoal: warning: {LEFTOVER_PROCESSES_WARNING}\n".encode())
     assert (family.alive(), lab.claims()) == ([], [])
@@ -85,7 +85,7 @@ def test_processes_that_the_command_leaves_end_before_its_claim(lab):
 @pytest.mark.parametrize(
     ("node", "victim"), [("home", "exec"), ("home", "group of exec"), ("away", "group of exec"), ("away", "relay")]
 )
-def test_after_sigkill_the_command_ends_before_its_claim(lab, node, victim, eventually):
+def test_command_is_stopped_before_its_claim_is_released_when_exec_gets_sigkill(lab, node, victim, eventually):
     family = lab.family("--on", node, "--grace", "1", stubborn=victim == "exec")
     pid = {"exec": family.exec.pid, "group of exec": -family.exec.pid}.get(victim) or family.keeper.ppid()
     os.kill(pid, signal.SIGKILL)
@@ -93,7 +93,7 @@ def test_after_sigkill_the_command_ends_before_its_claim(lab, node, victim, even
     assert family.alive() == []
 
 
-def test_after_sigkill_of_the_keeper_exec_ends_the_command(lab, node):
+def test_exec_stops_the_command_and_exits_with_75_when_the_claim_holder_is_killed(lab, node):
     family = lab.family("--on", node, stubborn=True)
     family.keeper.kill()
     assert family.exec.wait(45) == 75
@@ -101,14 +101,14 @@ def test_after_sigkill_of_the_keeper_exec_ends_the_command(lab, node):
     assert family.alive() == []
 
 
-def test_the_kernel_ends_the_process_group_if_no_process_of_shoal_is_left(lab, eventually):
+def test_process_group_of_the_command_dies_even_if_no_shoal_process_can_stop_it(lab, eventually):
     family = lab.family("--on", "home", stubborn=True)
     family.exec.send_signal(signal.SIGSTOP)
     family.keeper.kill()
     eventually(lambda: family.alive() == family.command[2:], "the end of the process group")
 
 
-def test_a_lost_claim_brings_sigterm_and_then_sigkill(lab, node):
+def test_command_gets_sigterm_and_then_sigkill_when_its_claim_is_lost(lab, node):
     script = "trap 'echo term' TERM; echo $SHOAL_CLAIM; while :; do sleep 0.05; done 2>/dev/null"
     process = lab.start("--on", node, "--ttl", "6", "sh", "-c", script)
     lab.home.call("release", {"claim_id": process.stdout.readline().decode().strip(), "node": node})
@@ -117,7 +117,7 @@ def test_a_lost_claim_brings_sigterm_and_then_sigkill(lab, node):
     assert err.startswith(f"shoal: the claim on {node} was lost, so the command was ended: ".encode())
 
 
-def test_restarts_of_both_agents_disturb_no_command_and_no_waiter(make_lab, eventually):
+def test_agent_restarts_do_not_disturb_running_or_waiting_commands(make_lab, eventually):
     with make_lab() as lab:
         families = [lab.family("--on", node, "--gpus", "2") for node in ("home", "away")]
         waiter = lab.start("--on", "away", "--gpus", "1", "--wait", "echo", "served")
@@ -137,7 +137,7 @@ def test_restarts_of_both_agents_disturb_no_command_and_no_waiter(make_lab, even
         eventually(lambda: lab.claims() == [], "the release")
 
 
-def test_without_its_agent_the_command_ends_within_the_lease(lab):
+def test_command_is_stopped_at_lease_expiry_when_its_agent_hangs(lab):
     family = lab.family("--on", "home", "--ttl", "3", stubborn=True)
     lab.home.send(signal.SIGSTOP)
     try:
@@ -149,7 +149,7 @@ def test_without_its_agent_the_command_ends_within_the_lease(lab):
     assert family.alive() == []
 
 
-def test_copies_know_their_rank_and_get_different_gpus(lab):
+def test_each_copy_of_a_gang_job_gets_its_rank_and_a_different_gpu(lab):
     script = 'echo "$SHOAL_RANK $SHOAL_WORLD_SIZE $SHOAL_HOSTS $SHOAL_NODE $CUDA_VISIBLE_DEVICES [$(cat)]"'
     code, out, err = lab.run("--gpus", "1", "--copies", "4", "sh", "-c", script, data=b"in")
     assert (code, err) == (0, b"")
@@ -159,7 +159,7 @@ def test_copies_know_their_rank_and_get_different_gpus(lab):
     assert len({(row[3], row[4]) for row in rows}) == 4
 
 
-def test_when_one_copy_fails_the_others_are_ended(lab):
+def test_failure_of_one_copy_stops_the_other_copies_of_a_gang_job(lab):
     script = '[ "$SHOAL_RANK" = 2 ] && exit 9; exec sleep 300'
     code, _, err = lab.run("--gpus", "1", "--copies", "4", "sh", "-c", script)
     assert code == 9
@@ -177,7 +177,7 @@ def test_a_node_that_ssh_cannot_reach_is_skipped_before_any_copy_starts(lab):
     assert b"shoal: no other node fits; skipped: away" in err
 
 
-def test_a_waiter_runs_after_the_release_and_ctrl_c_leaves_no_waiter(lab, eventually):
+def test_exec_wait_runs_after_a_release_and_leaves_the_wait_queue_on_ctrl_c(lab, eventually):
     def waiters():
         return lab.home.call("claims", {"all": True})["waiters"]
 
@@ -202,7 +202,7 @@ def test_a_named_run_records_its_time_and_memory(lab):
     assert 200 <= run["peak_ram_mb"] < 300
 
 
-def test_a_node_of_an_older_release_runs_no_job_and_its_agent_says_why(agents, shoal, eventually):
+def test_exec_on_a_node_of_an_older_release_fails_with_advice_to_upgrade(agents, shoal, eventually):
     labels = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 8000}
     old = agents("old", labels=labels).of_release("1004c0c").start().ready()
     new = agents("new", gossip={"seeds": [old.address]}).start().ready()
@@ -213,7 +213,7 @@ def test_a_node_of_an_older_release_runs_no_job_and_its_agent_says_why(agents, s
     assert old.call("claims")["claims"] == []
 
 
-def test_a_checkpoint_behind_a_script_gets_the_grace_and_no_second_signal(lab):
+def test_trainer_under_a_shell_script_gets_one_sigterm_and_time_to_save(lab):
     trainer = "trap 'trap - TERM; sleep 1.5; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done 2>/dev/null"
     process = lab.start("--on", "home", "sh", "-c", 'sh -c "$0"; echo never', trainer)
     assert process.stdout.readline() == b"up\n"
@@ -221,7 +221,7 @@ def test_a_checkpoint_behind_a_script_gets_the_grace_and_no_second_signal(lab):
     assert (process.stdout.read(), process.wait(45)) == (b"saved\n", 128 + signal.SIGTERM)
 
 
-def test_a_waiter_that_is_stopped_at_its_turn_keeps_nobody_out_and_runs_later(lab, eventually):
+def test_suspended_exec_in_the_wait_queue_blocks_no_other_job_and_runs_after_sigcont(lab, eventually):
     lab.home.call("claim", {"claim_id": "first", "gpus": 2})
     stopped = lab.start("--on", "home", "--gpus", "2", "--wait", "--ttl", "2", "echo", "late")
     assert stopped.stderr.readline().startswith(b"shoal: waiting for ")
@@ -232,7 +232,7 @@ def test_a_waiter_that_is_stopped_at_its_turn_keeps_nobody_out_and_runs_later(la
     assert stopped.communicate(timeout=45)[0] == b"late\n"
 
 
-def test_a_virtual_environment_that_the_node_lacks_is_named(lab):
+def test_exec_warns_when_the_virtual_environment_is_missing_on_the_node(lab):
     code, out, err = lab.run("--on", "away", "echo", "ran", variables={"VIRTUAL_ENV": "/no/venv"})
     assert (code, out, err) == (0, b"ran\n", b"warning: the virtual environment /no/venv is missing on away\n")
 
@@ -248,7 +248,7 @@ def engine(directory, name):
     return str(path)
 
 
-def test_an_engine_whose_model_fits_nowhere_runs_with_a_warning_as_in_0_2_0(lab):
+def test_ollama_with_a_model_too_large_for_any_node_runs_without_gpus_and_with_a_warning(lab):
     ollama = (engine(lab.directory, "ollama"), "run", "llama3.1:405b")
     code, out, err = lab.run(*ollama)
     assert (code, out, b"is not claimed" in err, b"short" in err) == (0, b"GPUs: \n", True, True)
@@ -257,14 +257,14 @@ def test_an_engine_whose_model_fits_nowhere_runs_with_a_warning_as_in_0_2_0(lab)
         assert (code, out, b"all the same" in err) == (3, b"", False)
 
 
-def test_vllm_that_offloads_the_named_model_gets_its_gpus_as_in_0_2_0(lab):
+def test_vllm_with_cpu_offload_gets_a_gpu_when_the_model_flag_is_given(lab):
     vllm = (engine(lab.directory, "vllm"), "serve", "Qwen/Qwen3-14B", "--cpu-offload-gb", "12")
     assert lab.run(*vllm)[:2] == (3, b"")
     code, out, _ = lab.run("--model", "Qwen/Qwen3-14B", "--", *vllm)
     assert (code, b"0" in out) == (0, True)
 
 
-def test_vllm_starts_without_a_gpu_only_where_there_is_none(lab, system_helpers):
+def test_vllm_with_an_oversized_model_is_refused_unless_the_cluster_has_no_gpus(lab, system_helpers):
     vllm = (engine(lab.directory, "vllm"), "serve", "meta-llama/Llama-3.1-405B")
     assert lab.run(*vllm)[:2] == (3, b"")
     gossip = {"bind": "127.0.0.1:0"}
@@ -277,7 +277,7 @@ def test_vllm_starts_without_a_gpu_only_where_there_is_none(lab, system_helpers)
     assert (code, out, b"the node has no GPUs" in err) == (0, b"GPUs: \n", True)
 
 
-def test_exec_warns_of_copies_that_would_train_alone(lab):
+def test_exec_warns_when_deepspeed_would_make_each_copy_train_independently(lab):
     code, _, errors = lab.run("--copies", "2", "--distributed", "--", "sh", "-c", "true || deepspeed train.py")
     assert (code, errors.count(b"each copy trains alone")) == (0, 1)
 

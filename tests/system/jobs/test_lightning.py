@@ -16,7 +16,7 @@ SLEEP, COUNTED = "time.sleep(0.1)", "print('a step'); time.sleep(0 if self.train
 
 
 @pytest.mark.parametrize("is_for_slurm", [False, True], ids=["command", "script with --signal"])
-def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_path, is_for_slurm):
+def test_lightning_training_resumes_at_the_step_where_the_time_limit_stopped_it(lab, tmp_path, is_for_slurm):
     pytest.importorskip("lightning", reason="lightning is not installed")
     program, example = pages.left_to(__file__, "docs/guides/checkpoints.md")
     # The import alone can outlast the guide's time limit on a loaded machine.

@@ -28,7 +28,7 @@ def shell(script, **options):
     return submit(["sh", "-c", script], node="home", **options)
 
 
-def test_jobs_and_attempts_that_use_one_file_in_turn_have_their_own_parts(logs, tmp_path):
+def test_logs_shows_only_the_jobs_own_output_when_jobs_reuse_one_log_file(logs, tmp_path):
     first = shell("echo try $SHOAL_ATTEMPT; exit 1", log="train.out", retries=1)
     first.wait(45)
     second = shell("echo one; echo two >&2; echo three", log="train.out", error_log="train.out")
@@ -38,7 +38,7 @@ def test_jobs_and_attempts_that_use_one_file_in_turn_have_their_own_parts(logs, 
     assert (logs(first, "-n", 1)[0], logs(second, "--tail", 2, "-f")[0]) == ("try 2\n", "two\nthree\n")
 
 
-def test_output_that_has_emptied_the_file_shows_also_while_the_job_runs(logs, tmp_path, eventually):
+def test_logs_shows_the_output_of_a_job_that_truncated_its_log_file(logs, tmp_path, eventually):
     job = shell(f"echo no data >/dev/stderr; [ $SHOAL_ATTEMPT = 2 ] || exit 1; echo more; {UNTIL_GO}", retries=1)
     eventually(lambda: job.log() == "no data\nmore\n", "both lines")
     (tmp_path / "go").touch()
@@ -47,14 +47,14 @@ def test_output_that_has_emptied_the_file_shows_also_while_the_job_runs(logs, tm
     assert (job.wait(45), logs(job)[0], logs(same)[0]) == (True, "no data\nmore\n", "no data\n")
 
 
-def test_only_the_default_log_of_a_worker_is_bounded(logs, tmp_path):
+def test_default_log_of_a_worker_is_size_limited_but_a_named_log_is_not(logs, tmp_path):
     script = "yes $(printf %0999d 0) | head -n 40000; echo last >&2"
     default, named = shell(script, publish="talker"), shell(script, publish="talker", log="out")
     assert (default.wait(45), named.wait(45), (tmp_path / "out").stat().st_size) == (True, True, 40_000_005)
     assert (16 << 20 < len(default.log()) <= 32 << 20, logs(default, "-n", 1)[0]) == (True, "last\n")
 
 
-def test_other_writers_are_named_also_while_the_job_runs(logs, tmp_path, eventually):
+def test_logs_warns_when_other_processes_wrote_to_the_same_log_file(logs, tmp_path, eventually):
     jobs = [shell(f"echo mine; {UNTIL_GO}", log=log) for log in ("with-job", "with-editor")]
     eventually(lambda: all(job.log() for job in jobs), "the starts")
     short = shell("echo theirs", log="with-job")
@@ -68,7 +68,7 @@ def test_other_writers_are_named_also_while_the_job_runs(logs, tmp_path, eventua
     assert logs(jobs[1]) == ("mine\ntheirs\n", said)
 
 
-def test_what_python_prints_shows_at_once_and_the_end_is_explained(logs, monkeypatch, eventually):
+def test_python_output_is_unbuffered_in_the_log_and_follow_reports_the_cancellation(logs, monkeypatch, eventually):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     job = submit([sys.executable, "-Sc", "import time; print('epoch 0'); time.sleep(300)"], node="away")
     eventually(lambda: job.log() == "epoch 0\n", "the line")
@@ -76,7 +76,7 @@ def test_what_python_prints_shows_at_once_and_the_end_is_explained(logs, monkeyp
     assert logs(job, "--follow") == ("epoch 0\n", f"shoal: {job} was ended: cancelled by you\n")
 
 
-def test_following_loses_no_line_between_two_attempts(logs, lab, tmp_path):
+def test_logs_follow_loses_no_output_between_two_attempts(logs, lab, tmp_path):
     job = shell(f"echo up; {UNTIL_GO}; echo crash $SHOAL_ATTEMPT; exit 1", retries=1)
     following = lab.start(job.id, "--follow", command="logs")
     assert following.stdout.readline() == b"up\n"
@@ -84,7 +84,7 @@ def test_following_loses_no_line_between_two_attempts(logs, lab, tmp_path):
     assert following.communicate(timeout=45) == (b"crash 1\nshoal: attempt 2 on home\nup\ncrash 2\n", b"")
 
 
-def test_json_keeps_characters_that_span_two_parts(logs, tmp_path):
+def test_json_log_output_keeps_utf8_characters_that_span_two_chunks(logs, tmp_path):
     text = "\N{FULL BLOCK}" * 400_000 + '"\\\x1b\N{GRINNING FACE}\n'
     (tmp_path / "bars").write_bytes(text.encode() + b"\xe2\x96")
     assert (job := shell("cat bars")).wait(45)

@@ -82,7 +82,7 @@ def test_a_job_does_not_outlive_its_killed_keeper(mac, eventually):
     eventually(lambda: family.alive() == [], "the end of all processes")
 
 
-def test_a_job_leaves_the_queue_that_it_has_started(mac):
+def test_job_queue_started_from_inside_a_job_survives_the_exit_of_that_job(mac):
     submit = sys.executable, "-m", "shoal.agent.cli", "submit", "--on", "away", "--", "sleep", "3"
     code, _, err = mac.run("--on", "home", "--", *submit)
     assert (code, b"left behind" in err) == (0, False)

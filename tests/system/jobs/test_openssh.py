@@ -82,7 +82,7 @@ def lab(site, eventually):
 
 
 @pytest.mark.parametrize("login", ["bash", "fish", "tcsh"])
-def test_any_login_shell_may_print_a_banner_and_sees_no_argument(lab, site, login):
+def test_exec_over_ssh_passes_arguments_intact_under_any_login_shell_with_a_banner(lab, site, login):
     server = site[1]
     server.reset(shutil.which(login) or pytest.skip(f"needs {login}"))
     (server.home / ".config/fish").mkdir(parents=True, exist_ok=True)
@@ -94,13 +94,13 @@ def test_any_login_shell_may_print_a_banner_and_sees_no_argument(lab, site, logi
     assert result == (255, "|".join([*odd, str(server.home), "in", ""]).encode(), b"error\n")
 
 
-def test_a_job_is_never_the_master_of_a_shared_connection(lab):
+def test_job_never_becomes_the_ssh_control_master(lab):
     sharing = {"SHOAL_SSH": lab.variables["SHOAL_SSH"].replace("ssh_config", "sharing_config")}
     process = lab.start("--on", "away", "sh", "-c", "echo up; cat", variables=sharing)
     assert (process.stdout.readline(), list(lab.directory.glob("login/shared-*"))) == (b"up\n", [])
 
 
-def test_a_name_that_leads_to_another_machine_gives_way_to_the_address(lab, site):
+def test_ssh_falls_back_to_the_address_when_the_node_name_leads_to_another_machine(lab, site):
     """By its name, the node `away` is a machine on which the same path is the socket of `home`."""
     script = lab.directory / "astray"
     script.write_text(
@@ -111,12 +111,12 @@ def test_a_name_that_leads_to_another_machine_gives_way_to_the_address(lab, site
     assert (result[0], site[2].hosts["away"].v4.encode() in result[1]) == (0, True)
 
 
-def test_a_name_that_does_not_resolve_gives_way_to_the_address(lab, site):
+def test_ssh_falls_back_to_the_address_when_the_node_name_does_not_resolve(lab, site):
     site[1].reset(alias=False)
     assert lab.run("--on", "away", "sh", "-c", "echo $SHOAL_NODE") == (0, b"away\n", b"")
 
 
-def test_a_missing_directory_is_named(lab):
+def test_exec_error_names_a_working_directory_that_is_missing_on_the_remote_node(lab):
     """The server has another /run, so this directory exists only for the caller."""
     code, out, err = lab.run("--on", "away", "true", cwd="/run/netns")
     assert (code, out) == (5, b"")
@@ -131,7 +131,7 @@ def test_a_node_with_a_closed_port_is_skipped(lab):
     assert b"Connection refused" in err
 
 
-def test_a_failed_login_has_the_reason_that_ssh_gives(lab):
+def test_failed_login_shows_the_error_message_of_ssh(lab):
     variables = {"SHOAL_SSH": lab.variables["SHOAL_SSH"] + " -oKexAlgorithms=ecdh-sha2-nistp256"}
     assert b"no matching key exchange method" in lab.run("--on", "away", "true", variables=variables)[2]
 
@@ -144,7 +144,7 @@ def test_a_signal_reaches_the_command_without_a_terminal(lab):
     assert (process.stdout.read(), process.wait(45)) == (b"saved\n", 0)
 
 
-def test_on_a_terminal_ssh_can_ask_and_ctrl_c_goes_to_the_command(shell, lab):
+def test_ssh_can_prompt_on_a_terminal_and_ctrl_c_reaches_the_remote_command(shell, lab):
     asking = lab.variables["SHOAL_SSH"] + " -oStrictHostKeyChecking=ask -oUserKnownHostsFile=/dev/null"
     script = 'trap "echo sa""ved; exit" INT; echo be""gun; while :; do sleep 0.05; done'
     shell.type(f"SHOAL_SSH='{asking}' shoal exec --on away sh -c '{script}' </dev/null\n", "continue connecting")
@@ -153,7 +153,7 @@ def test_on_a_terminal_ssh_can_ask_and_ctrl_c_goes_to_the_command(shell, lab):
 
 
 @pytest.mark.parametrize("victim", ["exec", "ssh", "link"])
-def test_the_command_ends_before_its_claim(lab, site, victim, eventually):
+def test_remote_command_stops_before_its_claim_is_released_when_the_connection_dies(lab, site, victim, eventually):
     family = lab.family("--on", "away", "--gpus", "1", "--ttl", "4" if victim == "link" else "60")
     if victim == "link":
         site[2].drop_where(f"tcp dport {PORT} counter drop", f"tcp sport {PORT} counter drop")
@@ -189,7 +189,7 @@ def test_the_doctor_shows_the_reason_of_ssh_and_does_not_repeat_a_refused_login(
     assert doctor(lab, "ssh", "--ssh") == "ok: logged in at 1 node | "
 
 
-def test_the_doctor_names_the_firewall_in_front_of_a_ready_worker(lab, site, eventually):
+def test_doctor_reports_a_firewall_that_blocks_the_port_of_a_ready_worker(lab, site, eventually):
     network, server = site[2], "import socket, sys; kept = socket.create_server(('', 8123)); sys.stdin.read()"
     lab.start("--on", "away", "--publish", "web", "--port", "8123", "--", sys.executable, "-Sc", server)
     eventually(lambda: [each["state"] for each in lab.home.call("workers")["workers"]] == ["ready"], "the worker")

@@ -15,7 +15,7 @@ def where(lab, monkeypatch, tmp_path):
     return {"node": "home", "cwd": tmp_path, "socket_path": lab.home.socket}
 
 
-def test_python_runs_a_slurm_script_in_place_and_the_command_line_its_copy(lab, where, tmp_path):
+def test_python_api_runs_a_slurm_script_in_place_while_the_cli_runs_a_copy(lab, where, tmp_path):
     (script := tmp_path / "job.sh").write_text('#!/bin/sh\n#SBATCH -c 1\necho "${0##*.}${SHOAL_IN_PLACE-}"\n')
     script.chmod(0o755)
     job = submit([script], **where)
@@ -25,7 +25,7 @@ def test_python_runs_a_slurm_script_in_place_and_the_command_line_its_copy(lab, 
 
 
 @pytest.mark.parametrize("mode", [0o755, 0o644])
-def test_a_script_that_changes_under_an_unfinished_job_gets_a_warning_if_it_runs_in_place(where, tmp_path, mode):
+def test_submit_warns_when_a_script_that_an_unfinished_job_runs_in_place_has_changed(where, tmp_path, mode):
     jobs = []
 
     def warns(rate):
@@ -52,13 +52,13 @@ def test_a_script_that_changes_under_an_unfinished_job_gets_a_warning_if_it_runs
     ("script", "shown"),
     [("seq 5 >log", "12345"), ("rm log; seq 5 >log", "12345"), ("seq 4 5 >>log", "45"), ("seq 4 5", "45")],
 )
-def test_a_log_that_was_written_anew_is_shown_whole_although_it_begins_as_before(where, tmp_path, script, shown):
+def test_log_file_rewritten_with_the_same_beginning_is_shown_in_full(where, tmp_path, script, shown):
     (tmp_path / "log").write_text("1\n2\n3\n")
     job = submit(["sh", "-c", script], log="log", **where)
     assert (job.wait(45), job.log().split()) == (True, [*shown])
 
 
-def test_so_it_is_while_the_job_runs(where, tmp_path, eventually):
+def test_log_file_rewritten_by_a_job_that_is_still_running_is_shown_in_full(where, tmp_path, eventually):
     (tmp_path / "log").write_text("1\n2\n3\n")
     job = submit(["sh", "-c", "seq 5 >log; sleep 300"], log="log", **where)
     try:

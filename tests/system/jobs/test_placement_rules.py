@@ -3,7 +3,7 @@
 import json
 
 
-def test_a_job_waits_for_its_rule_and_says_so(lab, eventually):
+def test_job_blocked_by_anti_affinity_waits_and_names_the_label_in_its_reason(lab, eventually):
     assert lab.away.call("claim", {"claim_id": "busy", "gpus": 2, "ttl_s": 600, "time_s": 600})["granted"]
     rule = "--anti-affinity", "node.name"
     job = lab.run("--gpus", "1", "--copies", "2", *rule, "--", "true", command="submit")[1].strip()
@@ -20,7 +20,7 @@ def test_a_job_waits_for_its_rule_and_says_so(lab, eventually):
     assert " ".join(rule).encode() in lab.run(job, command="jobs")[1]
 
 
-def test_an_uneven_spread_runs_with_one_warning(lab):
+def test_job_that_cannot_be_spread_evenly_runs_with_one_warning(lab):
     assert lab.away.call("claim", {"claim_id": "busy", "cpus": 16, "ttl_s": 600})["granted"]
     words = "--cpus", "1", "--copies", "2", "--spread", "node.name", "--", "true"
     code, _, err = lab.run(*words)

@@ -41,14 +41,14 @@ def processes(home, word):
     return [each for each in processes_of(home) if word in (each.info["cmdline"] or ())]
 
 
-def test_a_lab_leaves_no_queue_that_could_write_while_its_folder_is_deleted(make_lab):
+def test_closing_the_test_cluster_stops_its_job_queue_process(make_lab):
     with make_lab() as lab:
         assert lab.run("--", "true", command="submit")[0] == 0
         assert processes(lab.directory / "state", "--run-queue")
     assert processes_of(lab.directory / "state") == []
 
 
-def test_a_killed_queue_comes_back_by_itself_and_sigterm_to_either_process_ends_both(run, tmp_path, eventually):
+def test_job_queue_restarts_after_sigkill_and_exits_with_its_watcher_on_sigterm(run, tmp_path, eventually):
     def pair():
         queues, watchers = processes(tmp_path, "--run-queue"), processes(tmp_path, "shoal-queue-watcher")
         return len(queues) == len(watchers) == 1 and watchers[0].ppid() == queues[0].pid and (*queues, *watchers)
@@ -68,7 +68,7 @@ def test_a_killed_queue_comes_back_by_itself_and_sigterm_to_either_process_ends_
         )
 
 
-def test_a_job_gets_nothing_from_the_command_that_started_the_queue(run, tmp_path):
+def test_job_inherits_no_niceness_affinity_or_limits_from_the_command_that_started_the_queue(run, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\nif 'submit' not in sys.orig_argv: sys.modules['select'] = None"
     )
@@ -84,7 +84,7 @@ def test_a_job_gets_nothing_from_the_command_that_started_the_queue(run, tmp_pat
     assert cores >= len(os.sched_getaffinity(0))
 
 
-def test_a_shoal_on_the_pythonpath_alone_runs_jobs_also_after_its_environment_is_gone(run, tmp_path):
+def test_queue_started_via_pythonpath_keeps_running_jobs_after_its_venv_is_deleted(run, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     (tmp_path / "packages").mkdir()
     (tmp_path / "packages/shoal").symlink_to(Path(shoal.agent.__file__).parents[1])
@@ -103,7 +103,7 @@ def test_a_pythonhome_that_the_command_line_ignores_reaches_only_the_job(run, no
     assert run("logs", job) == "/opt/another-python"
 
 
-def test_the_user_reads_why_the_queue_cannot_start(run, tmp_path):
+def test_submit_prints_the_cause_when_the_job_queue_cannot_start(run, tmp_path):
     (site := Path(sysconfig.get_path("purelib", "posix_user", {"userbase": tmp_path}))).mkdir(parents=True)
     (site / "usercustomize.py").write_text("import sys\nsys.modules['_sqlite3'] = None\n")
     subprocess.run(

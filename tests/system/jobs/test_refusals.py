@@ -64,11 +64,11 @@ def log_in(keys, tmp_path):
     [("", ""), ("", "PasswordAuthentication no"), ("", "MaxAuthTries 1"), ("UserKnownHostsFile /dev/null", "")],
     ids=["offers a password", "keys only", "too many tries", "unknown host"],
 )
-def test_a_refusal_is_known_as_one_and_no_password_is_sent(log_in, host, client, server):
+def test_ssh_login_refusal_is_recognised_and_no_password_is_sent(log_in, host, client, server):
     failure, log = log_in(host, ["wrong"], client, server)
     assert ssh.is_login_denied(failure), failure
     assert "Failed password" not in log
 
 
-def test_a_key_with_a_passphrase_does_not_keep_a_jump_host_from_the_next_key(log_in):
+def test_jump_host_login_skips_a_passphrase_protected_key_and_uses_the_next_key(log_in):
     assert "Accepted publickey" in log_in("jumped", ["locked", "right"])[1]

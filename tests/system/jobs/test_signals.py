@@ -60,14 +60,14 @@ def cancelled_when_up(lab, *command, grace="10m"):
     return process.communicate(timeout=45)[0]
 
 
-def test_the_workers_of_a_program_that_handles_sigterm_get_it_only_after_that_program(lab, tmp_path):
+def test_child_processes_get_sigterm_only_after_a_parent_that_handles_sigterm_has_exited(lab, tmp_path):
     (tmp_path / "trainer.py").write_text(TRAINER)
     # The script lives on, so the trainer is no child of the keeper, and its end is not the command's.
     script = f"trap : TERM; {sys.executable} -S {tmp_path}/trainer.py | (trap '' TERM; cat)"
     assert json.loads(cancelled_when_up(lab, "sh", "-c", script)) == [-15, ["fork", "spawn", "forkserver"]]
 
 
-def test_the_fork_of_a_shell_is_no_worker_and_starts_no_next_run(lab):
+def test_subshell_loop_is_stopped_on_cancel_before_its_next_iteration(lab):
     script = "trap 'echo over; exit' TERM; (echo $SHOAL_CLAIM; while :; do sleep 300; echo next; done)"
     assert cancelled_when_up(lab, "bash", "-c", script) == b"over\n"
 
@@ -132,7 +132,7 @@ def submit(lab, monkeypatch):
     return submit
 
 
-def test_the_warning_goes_to_what_srun_started_or_to_the_shell_alone(submit, tmp_path, monkeypatch, eventually):
+def test_time_limit_warning_signal_goes_to_srun_steps_or_only_to_the_shell(submit, tmp_path, monkeypatch, eventually):
     monkeypatch.setenv("SHOAL_STEP", "1")  # as if a step had submitted the job
     (tmp_path / "listener.py").write_text(LISTENER)
     listen = f"{sys.executable} -S {tmp_path}/listener.py"
@@ -146,7 +146,7 @@ def test_the_warning_goes_to_what_srun_started_or_to_the_shell_alone(submit, tmp
     assert [job.log() for job in jobs] == ["step\n", "shell\n"]
 
 
-def test_a_job_that_came_by_ssh_ignores_a_hangup_unless_that_is_its_warning(submit):
+def test_remote_job_ignores_sighup_unless_sighup_is_its_warning_signal(submit):
     jobs = [submit("kill -HUP $$", "away", warning_signal=name) for name in ("", "SIGHUP")]
     assert [job.wait(45) for job in jobs] == [True, False]
 
@@ -156,7 +156,7 @@ def test_a_script_on_its_own_node_can_trap_a_hangup_outside_a_login(submit):
     assert (job.wait(45), job.log()) == (True, "" if is_in_login_scope() else "trapped\n")
 
 
-def test_a_temporary_directory_is_private_and_goes_with_all_that_is_in_it(submit, tmp_path, monkeypatch):
+def test_temporary_directory_of_a_job_is_private_and_is_deleted_with_its_contents(submit, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     (tmp_path / "data").mkdir(0o500)
     script = f'cd "$SHOAL_TMPDIR"; stat -c %a .; pwd; mkdir in; : >in/file; chmod 500 in; ln -s {tmp_path}/data link'
@@ -167,7 +167,7 @@ def test_a_temporary_directory_is_private_and_goes_with_all_that_is_in_it(submit
     assert [(each.name, each.stat().st_mode & 0o777) for each in tmp_path.iterdir()] == [("data", 0o500)]
 
 
-def test_the_temporary_directory_goes_also_when_the_keeper_is_killed(submit, tmp_path, monkeypatch):
+def test_temporary_directory_of_a_job_is_deleted_even_if_the_keeper_process_is_killed(submit, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     job = submit('echo "$SHOAL_TMPDIR"; kill -KILL $PPID; sleep 300', has_tmpdir=True)
     job.wait(45)

@@ -91,13 +91,13 @@ def errors_of(job):
         "torchrun --max-restarts train",
     ],
 )
-def test_under_a_launcher_the_trainer_gets_one_sigterm_saves_and_is_gone(start, cancel, line):
+def test_cancelled_trainer_under_a_launcher_gets_one_sigterm_and_saves_before_exiting(start, cancel, line):
     errors_of(cancel(start(line)))
     assert (noted(), trainers(), noted("calls")) == (["SIGTERM", "saved"], [], [])
 
 
 @pytest.mark.parametrize(("line", "code"), [("pixi run train", 137), ("sh -c 'pixi run train; echo on >tasks'", 143)])
-def test_pixi_runs_no_further_task_after_a_save(start, cancel, line, code):
+def test_cancelled_pixi_job_saves_its_checkpoint_and_starts_no_further_task(start, cancel, line, code):
     job = cancel(start(line))
     errors_of(job)
     assert (noted(), trainers(), noted("tasks"), job.returncode) == (["SIGTERM", "saved"], [], [], code)
@@ -109,29 +109,31 @@ def test_a_trap_that_waits_for_pixi_finds_the_checkpoint(start, cancel):
 
 
 @pytest.mark.parametrize(("redirection", "lines_of_data"), [("", 0), ("2>&1", 20_000)])
-def test_after_its_reader_a_pipe_goes_to_the_log_only_if_it_has_errors(start, cancel, redirection, lines_of_data):
+def test_pipe_output_is_logged_after_the_reader_exits_only_if_the_pipe_carries_stderr(
+    start, cancel, redirection, lines_of_data
+):
     errors = errors_of(cancel(start(f'sh -c "train tee {redirection} | {TEE}"')))
     assert (noted(), errors.count("saving"), errors.count("data\n")) == (["SIGTERM", "saved"], 1, lines_of_data)
 
 
-def test_a_reader_never_takes_cut_input_for_the_whole(start, cancel):
+def test_cancel_stops_a_pipe_reader_before_it_can_treat_partial_input_as_complete(start, cancel):
     errors_of(cancel(start("sh -c 'train | wc -l >count'")))
     assert (noted(), noted("count")) == (["SIGTERM", "saved"], [])
 
 
-def test_a_reader_that_outlives_sigterm_gets_every_line(start, cancel):
+def test_pipe_reader_that_ignores_sigterm_receives_all_output(start, cancel):
     errors_of(cancel(start("""sh -c 'trap "" TERM; train | wc -l >count'""")))
     assert noted("count") == ["20000"]
 
 
-def test_a_launcher_does_not_wait_for_a_program_without_a_handler(start, cancel):
+def test_cancel_stops_torchrun_without_restarting_a_program_that_has_no_sigterm_handler(start, cancel):
     errors_of(cancel(start("torchrun --max-restarts train plain")))
     assert (len(noted("pids")), trainers()) == (1, [])
 
 
 @pytest.mark.usefixtures("daemon")
 @pytest.mark.parametrize("line", ["timeout --foreground 1h train", "docker run image train"])
-def test_ctrl_c_brings_no_other_signal(start, line):
+def test_ctrl_c_sends_only_sigint_to_the_trainer(start, line):
     job = start(line)
     job.send_signal(signal.SIGINT)
     errors_of(job)
@@ -140,7 +142,7 @@ def test_ctrl_c_brings_no_other_signal(start, line):
 
 @pytest.mark.usefixtures("daemon")
 @pytest.mark.parametrize("line", ["torchrun train hangs", "docker run image train hangs"])
-def test_the_end_of_the_claim_cuts_the_grace_short(start, cancel, line):
+def test_releasing_the_claim_kills_a_hung_job_before_its_grace_period_expires(start, cancel, line):
     assert "was lost" in errors_of(cancel(start(line), "release"))
     assert trainers() == []
 

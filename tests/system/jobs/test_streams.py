@@ -53,7 +53,7 @@ def ask(worker, *, stream):
 
 
 @pytest.mark.parametrize("end", ["drain", "cancel", "lower count"])
-def test_answers_finish_also_those_that_wait_for_a_slot(make_lab, eventually, end):
+def test_running_and_queued_llama_server_requests_finish_on_drain_cancel_or_scale_down(make_lab, eventually, end):
     with make_lab() as lab, contextlib.ExitStack() as stack:
         model = str(tiny_model.write(lab.directory / "tiny.gguf"))
         command = ["llama-server", "-m", model, "--threads", "1", "--parallel", "1", "--port", "{port}"]

@@ -46,7 +46,7 @@ def states(job):
     return [task["state"] for task in job.tasks()]
 
 
-def test_a_sweep_is_shown_its_failed_task_is_named_and_retry_runs_only_that(shoal):
+def test_retry_reruns_only_the_failed_task_of_an_array_job(shoal):
     script = 'echo "$SHOAL_JOB $SHOAL_TASK {} {{}} $SHOAL_ATTEMPT"; [ {}$SHOAL_ATTEMPT != 21 ]'
     job = submitted(shoal, "--gpus 1 --memory 1GiB --array 0-4,9 --name sweep -- sh -c", script)
     assert shoal(f"wait --job {job}")[:2] == (1, f"{job}: 5 done, 1 failed; {job}_2: exit code 1\n")
@@ -63,7 +63,7 @@ def test_a_sweep_is_shown_its_failed_task_is_named_and_retry_runs_only_that(shoa
     assert [task["attempt"] for task in job.tasks()] == [1, 1, 2, 1, 1, 1]
 
 
-def test_lines_are_read_as_people_save_them_and_stay_one_argument(shoal, lab):
+def test_each_line_option_handles_bom_and_crlf_and_passes_a_line_as_one_argument(shoal, lab):
     lines = ["a b", "$(touch pwned); 'x'", "-n {}", "ü"]
     (lab.directory / "lines").write_bytes(("\ufeff" + "\r\n\r\n".join(lines) + "\r\n  \r\n").encode())
     job = submitted(shoal, "--on away --each-line lines -- printf [%s] {}")
@@ -87,13 +87,13 @@ def test_lines_are_read_as_people_save_them_and_stay_one_argument(shoal, lab):
         ("--on nowhere -- true", 3, "nowhere"),
     ],
 )
-def test_a_job_that_cannot_be_meant_is_refused_and_nothing_is_queued(shoal, line, code, word):
+def test_invalid_submit_options_are_refused_and_nothing_is_queued(shoal, line, code, word):
     before = shoal("jobs -o name")[1]
     result = shoal(f"submit {line}")
     assert (*result[:2], word in result[2], shoal("jobs -o name")[1]) == (code, "", True, before), result[2]
 
 
-def test_jobs_tells_what_a_job_ran_and_that_its_script_was_edited_meanwhile(shoal, lab):
+def test_jobs_shows_the_command_and_notes_a_script_edited_after_submit(shoal, lab):
     (lab.directory / "grow.sh").write_text('touch grow.sh; [ "$1" != 2 ] || echo "# edited" >>grow.sh\n')
     job = Job(shoal("submit --on away --gpus 1 --time 90m --array 1-3%1 -- sh grow.sh {}")[1])
     assert job.wait(45)
@@ -106,7 +106,7 @@ def test_jobs_tells_what_a_job_ran_and_that_its_script_was_edited_meanwhile(shoa
     assert shown.endswith(f"command sh grow.sh '{{}}' directory {lab.directory} amounts 1 GPU time limit 1:30:00")
 
 
-def test_what_a_user_of_slurm_would_misread_gets_a_warning(shoal, lab):
+def test_submit_warns_about_a_unitless_time_and_ignored_sbatch_directives(shoal, lab):
     (lab.directory / "slurm.sh").write_text("#!/bin/sh\n#SBATCH --gpus=1\nexit 1\n")
     _, out, err = shoal("submit --time 30 -- sh slurm.sh")
     assert ("30 means seconds" in err, "only this reads them: shoal submit slurm.sh" in err) == (True, True)
@@ -114,7 +114,7 @@ def test_what_a_user_of_slurm_would_misread_gets_a_warning(shoal, lab):
     assert f"is cancelled: job {Job(out)}, which it needs" in shoal(f"submit --after {out} -- true")[2]
 
 
-def test_a_cancel_gives_the_grace_and_ends_what_waits_and_what_depends_on_it(shoal, lab, eventually):
+def test_cancel_stops_running_tasks_gracefully_and_cancels_waiting_and_dependent_jobs(shoal, lab, eventually):
     job = submitted(shoal, "--on away --gpus 2 --array 1-3 --name long -- sh -c", PATIENT)
     later = submitted(shoal, f"--after {job} -- true")
     eventually(lambda: job.log(1) == "up\n" and "no limit" in job.tasks()[1]["reason"], "a running and a waiting task")
@@ -127,7 +127,7 @@ def test_a_cancel_gives_the_grace_and_ends_what_waits_and_what_depends_on_it(sho
     assert shoal("cancel 999999")[0] == shoal("cancel no-such-claim")[0] == 3
 
 
-def test_cancel_takes_the_claim_of_an_exec_which_then_gets_its_grace(shoal, lab):
+def test_cancel_by_claim_id_stops_an_exec_command_gracefully(shoal, lab):
     process = lab.start("--on", "away", "sh", "-c", PATIENT)
     assert process.stdout.readline() == b"up\n"
     assert shoal("cancel", lab.claims()[0]["claim_id"])[0] == 0
@@ -135,7 +135,7 @@ def test_cancel_takes_the_claim_of_an_exec_which_then_gets_its_grace(shoal, lab)
     assert process.returncode != 0
 
 
-def test_a_time_limit_ends_each_attempt(shoal, lab):
+def test_time_limit_stops_each_attempt_with_exit_code_124(shoal, lab):
     job = submitted(shoal, "--time 0.5s --grace 5 --retries 1 -- sleep 300")
     assert lab.run("--on", "away", "--time", "0.5s", "sleep", "300") == (
         124, b"", b"shoal: the job reached its time limit of 0.5s\n"
@@ -144,21 +144,21 @@ def test_a_time_limit_ends_each_attempt(shoal, lab):
     assert [(task["state"], task["exit_code"], task["attempt"]) for task in job.tasks()] == [("timeout", 124, 2)]
 
 
-def test_max_running_and_after_keep_the_order(shoal, lab):
+def test_max_running_and_after_options_run_tasks_in_order(shoal, lab):
     script = "mkdir alone && echo {} >>order && rmdir alone"
     first = submitted(shoal, "--array 1-4 --max-running 1 -- sh -c", script)
     last = submitted(shoal, f"--after {first} -- cat order")
     assert (last.wait(45), last.log()) == (True, "1\n2\n3\n4\n")
 
 
-def test_an_array_with_room_for_all_tasks_gets_its_claims_in_order(shoal, lab, eventually):
+def test_array_tasks_get_their_claims_in_index_order_when_all_tasks_fit(shoal, lab, eventually):
     job = submitted(shoal, "--array 1-4 --on home --cpus 0.1 -- sleep 300")
     eventually(lambda: [task["state"] for task in job.tasks()] == ["running"] * 4)
     claims = sorted(lab.claims(), key=lambda claim: claim["fence"])
     assert [claim["job"].partition("_")[2] for claim in claims] == [*"1234"]
 
 
-def test_copies_have_a_log_each_and_one_that_fails_ends_the_others(shoal):
+def test_gang_copies_write_separate_logs_and_one_failure_stops_all_copies(shoal):
     script = (
         'echo "$RANK/$WORLD_SIZE $MASTER_PORT"; [ $RANK = 0 ] && exec sleep 300; until [ -s 0.out ]; do :; done; exit 9'
     )
@@ -170,7 +170,7 @@ def test_copies_have_a_log_each_and_one_that_fails_ends_the_others(shoal):
     assert (first[0], second[0], first[1]) == ("0/2", "1/2", second[1])
 
 
-def test_the_log_that_tasks_share_is_read_once(shoal):
+def test_log_file_shared_by_array_tasks_is_printed_only_once(shoal):
     job = submitted(shoal, "--on home --array 1-2 --max-running 1 --log shared.log -- echo {}")
     assert (job.wait(45), job.log(), shoal(f"logs {job}")[1].count("2\n")) == (True, "1\n2\n", 1)
 
@@ -181,7 +181,7 @@ def test_a_job_runs_although_an_earlier_run_of_its_name_took_more_memory_than_it
 
 
 @pytest.mark.big
-def test_a_node_whose_file_system_hangs_keeps_no_task(shoal, lab):
+def test_tasks_run_on_another_node_when_opening_the_log_file_hangs_on_a_node(shoal, lab):
     os.mkfifo(lab.directory / "hangs.away")
     job = submitted(shoal, "--gpus 2 --array 1-3 --log hangs.{node} -- sleep 1")
     assert job.wait(90)
@@ -229,7 +229,7 @@ def test_a_damaged_store_is_reported_and_kept(shoal, lab, monkeypatch, tmp_path)
     assert [path.read_bytes() for path in own.glob("jobs.sqlite.damaged-*")] == [b"precious"]
 
 
-def test_only_the_reason_says_that_shoal_stopped_what_a_script_left_behind(shoal):
+def test_stopped_leftover_processes_are_reported_in_the_task_reason_but_not_in_the_log(shoal):
     script = "nohup sleep 300 >/dev/null 2>&1 & [ {} != 2 ] || { kill $!; wait; exit 0; }; exit {}"
     job = submitted(shoal, "--array 0-2 -- sh -c", script)
     job.wait(60)

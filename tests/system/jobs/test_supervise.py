@@ -55,7 +55,7 @@ def waiting_jobs(lab):
     ]
 
 
-def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, client, eventually):
+def test_supervise_replaces_lost_workers_and_stops_them_when_the_count_is_set_to_0(lab, client, eventually):
     process = started(lab, "--count 2 web --gpus 1 --on home --on away", *SERVER)
     eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
     process.send_signal(signal.SIGHUP)  # its output is no terminal, so it goes on
@@ -77,7 +77,7 @@ def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, cli
     assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 1, ())
 
 
-def test_a_server_on_a_port_of_its_own_is_named_and_its_job_is_cancelled_by_name(lab, client):
+def test_supervisor_gives_advice_when_the_server_listens_on_an_unexpected_port(lab, client):
     # The first free port that is neither shoal's nor ephemeral.
     server = """
 import contextlib, socket, time
@@ -96,7 +96,7 @@ for port in range(30000, 32000):
 
 
 @pytest.mark.parametrize("with_queue", [False, pytest.param(True, marks=pytest.mark.big)])
-def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, eventually, with_queue):
+def test_queued_worker_start_is_cancelled_when_its_supervisor_is_killed(lab, client, eventually, with_queue):
     with client.reserve_group(2, gpus=2):
         eventually(lambda: not client.find(gpus=1), "a full cluster")
         process = started(lab, "web --count 2 --gpus 1", *SERVER)
@@ -112,7 +112,7 @@ def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, even
     assert [(task["state"], task["attempt"]) for task in Job(job).tasks()] == [("cancelled", 0)]
 
 
-def test_a_command_that_fails_is_named_with_its_log(lab, client, eventually):
+def test_supervisor_reports_the_exit_code_and_log_of_a_failing_command(lab, client, eventually):
     process = started(lab, "web --count 1 -o json", "sh", "-c", "echo no model; exit 3")
     job = json.loads(read_until(process.stdout, "exit code 3; see shoal logs"))["text"].split()[-1]
     assert "no model" in Job(job).log()
@@ -121,12 +121,12 @@ def test_a_command_that_fails_is_named_with_its_log(lab, client, eventually):
     assert "no model" in Job(shown).log()
 
 
-def test_a_server_that_a_script_starts_in_the_background_is_the_reason_for_the_restart(lab):
+def test_supervisor_advises_wait_when_a_script_leaves_its_server_in_the_background(lab):
     process = started(lab, "web --count 1 -o json", "sh", "-c", "nohup sleep 300 &")
     assert "end the script with `wait`; see shoal logs" in read_until(process.stdout, "left behind")
 
 
-def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):
+def test_supervisor_with_submit_as_start_function_waits_for_a_busy_node(client, eventually):
     lines = []
     with supervise("web", count=2, start=partial(submit, SERVER), gpus=2, report=lines.append) as supervisor:
         with client.reserve(gpus=1):
@@ -140,7 +140,7 @@ def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):
 
 
 @pytest.mark.long
-def test_python_updates_and_restarts_workers_and_gives_a_broken_command_up(client):
+def test_python_supervise_updates_and_restarts_workers_and_abandons_a_broken_update(client):
     def served(**how):
         with supervise("web", count=1, node="away", cpus=0.1, report=print, **how) as supervisor:
             (worker,) = supervisor.wait(120)
@@ -157,7 +157,7 @@ def test_python_updates_and_restarts_workers_and_gives_a_broken_command_up(clien
 
 
 @pytest.mark.long
-def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job(client, eventually):
+def test_waiting_job_cannot_take_a_workers_gpus_during_a_successful_or_failed_update(client, eventually):
     def kept(**how):
         return supervise("web", count=1, node="away", gpus=2, report=print, **how)
 
@@ -182,7 +182,7 @@ def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job
         assert len(claim.gpus) == 2
 
 
-def test_an_end_that_was_ordered_is_sent_before_the_block_ends(client, monkeypatch, eventually):
+def test_pending_worker_stop_is_sent_before_the_supervise_block_exits(client, monkeypatch, eventually):
     def slowly(*arguments, stop_worker=loop.stop_worker):
         is_ordered.set()
         time.sleep(0.5)
@@ -197,7 +197,7 @@ def test_an_end_that_was_ordered_is_sent_before_the_block_ends(client, monkeypat
     eventually(lambda: len(ready(client)) == 1, "the end of the surplus")
 
 
-def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
+def test_queued_actor_start_leaves_the_wait_queue_when_its_supervisor_exits(client, eventually):
     def start(publish, **wanted):
         with reserved(None, "troupe", None, wanted, publish):
             pytest.fail("no GPU is free")
@@ -209,7 +209,7 @@ def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(cli
         eventually(lambda: not client.claims(all=True).waiters, "its end")
 
 
-def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_count(lab, client):
+def test_supervisor_with_a_custom_start_function_counts_only_workers_with_a_claim(lab, client):
     sockets, is_over = {"home": lab.home.socket, "away": lab.away.socket}, threading.Event()
 
     def start(publish, node, require, **amounts):
@@ -264,7 +264,7 @@ def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_
         ("web --count 1 --on hoem -- true", "home"),
     ],
 )
-def test_a_wrong_line_is_refused_before_anything_starts(client, capfd, line, words):
+def test_invalid_supervise_command_line_is_refused_before_anything_starts(client, capfd, line, words):
     try:
         code = main(["supervise", *line.split()])
     except SystemExit as refusal:
@@ -286,7 +286,7 @@ def test_wrong_arguments_are_refused_before_anything_starts(client, wrong, error
         pass
 
 
-def test_logs_and_watch_follow_a_name_through_a_replacement(lab, client, eventually):
+def test_logs_follow_and_workers_watch_continue_across_a_worker_replacement(lab, client, eventually):
     watching = lab.start("--watch", "web", command="workers", text=True)
     read_until(watching.stdout, "no workers")
     with supervise("web", command=["sh", "-c", 'echo "I am $SHOAL_CLAIM"; exec "$@"', "-", *SERVER], count=2) as web:
@@ -304,7 +304,7 @@ def test_logs_and_watch_follow_a_name_through_a_replacement(lab, client, eventua
     eventually(lambda: following.poll() == 0, "the end of --follow")
 
 
-def test_a_name_without_a_worker_shows_its_last_failure(lab, client, eventually):
+def test_logs_of_a_service_without_workers_shows_the_last_failed_job(lab, client, eventually):
     with supervise("broken", command=["sh", "-c", "echo no such model; exit 7"], count=1):
         eventually(lambda: b"last failure" in lab.run("broken", command="workers")[1], "a failure")
     eventually(lambda: b"no job of broken runs" in lab.run("broken", command="logs")[2], "the end of all tries")
@@ -314,7 +314,7 @@ def test_a_name_without_a_worker_shows_its_last_failure(lab, client, eventually)
 
 
 @pytest.mark.long
-def test_with_stop_first_the_successor_of_a_command_loads_its_last_save(lab, client, eventually):
+def test_stop_first_starts_the_replacement_only_after_the_old_worker_has_saved(lab, client, eventually):
     script = 'echo load >>"$0"; trap \'sleep 2; echo save >>"$0"; exit\' TERM; "$@" & wait'
     journal = lab.directory / "journal"
     process = started(lab, "web --count 1 --gpus 1 --stop-first", "sh", "-c", script, str(journal), *SERVER)
@@ -333,14 +333,14 @@ def stderr_of_start(lab, line, *command):
     return process.communicate(timeout=PATIENCE)[1]
 
 
-def test_an_update_that_replaces_nothing_names_restart(lab, client):
+def test_update_that_would_replace_no_worker_suggests_the_restart_flag(lab, client):
     with supervise("web", count=1, command=SERVER) as supervisor:
         supervisor.wait(PATIENCE)
     assert "use --restart" in stderr_of_start(lab, "web --count 1 --update --cwd /", *SERVER)
     assert "use --restart" not in stderr_of_start(lab, "web --count 1 --update --health /", *SERVER)
 
 
-def test_a_server_without_a_model_in_its_command_is_told_that_it_gets_no_gpu(lab, client):
+def test_supervisor_warns_that_a_server_without_a_model_argument_gets_no_gpu(lab, client):
     router = "./llama-server", "--models-dir", "models"
     assert "llama-server gets no GPU" in stderr_of_start(lab, "a --count 1", *router)
     (lab.directory / "speech.sh").write_text("echo no llama-server here\n./transformers serve\n")

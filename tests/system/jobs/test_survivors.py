@@ -12,7 +12,7 @@ from shoal.agent import submit
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the marks of claims")
 
 
-def test_a_worker_that_outlives_its_keeper_keeps_the_claim_past_its_lease_and_a_restart(make_lab, eventually):
+def test_claim_outlasts_its_lease_and_an_agent_restart_while_an_orphaned_job_process_runs(make_lab, eventually):
     with make_lab() as lab:
         family = lab.family("--on", "home", "--gpus", "2", "--ttl", "4", stubborn=True)
         family.exec.send_signal(signal.SIGSTOP)  # it would kill the worker
@@ -29,7 +29,7 @@ def test_a_worker_that_outlives_its_keeper_keeps_the_claim_past_its_lease_and_a_
         eventually(lambda: lab.claims() == [], "the end of the claim")
 
 
-def test_an_agent_without_its_state_grants_again_when_the_keeper_has_killed_its_command(make_lab, eventually):
+def test_agent_restarted_without_its_state_grants_gpus_only_after_old_jobs_are_killed(make_lab, eventually):
     def next_claim():
         return lab.home.call("claim", {"claim_id": "next", "gpus": 1})
 
@@ -50,7 +50,7 @@ def test_an_agent_without_its_state_grants_again_when_the_keeper_has_killed_its_
         assert b"its agent has come back without its state" in family.exec.stderr.read()
 
 
-def test_a_result_that_cannot_be_written_is_written_later(lab, tmp_path, monkeypatch, eventually):
+def test_exit_status_of_a_job_is_saved_later_if_the_first_write_fails(lab, tmp_path, monkeypatch, eventually):
     monkeypatch.setenv("XDG_STATE_HOME", lab.variables["XDG_STATE_HOME"])
     script = "echo $PPID; until [ -e go ]; do sleep 0.05; done; exit 7"
     job = submit(["sh", "-c", script], node="home", cwd=tmp_path, socket_path=lab.home.socket)

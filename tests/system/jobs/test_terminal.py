@@ -25,7 +25,7 @@ def start_echo(shell, lab, node):
     return shell.type(f"shoal exec --on {node} --gpus 1 -- {sys.executable} echo.py\n", r"\[30 200\]")
 
 
-def test_a_new_size_is_signalled_once(shell, lab, node):
+def test_each_terminal_resize_is_signalled_to_the_command_once(shell, lab, node):
     start_echo(shell, lab, node)
     for rows in range(31, 61):
         termios.tcsetwinsize(shell.master, (rows, 201))
@@ -34,7 +34,7 @@ def test_a_new_size_is_signalled_once(shell, lab, node):
     shell.type("\x03", shell.PROMPT)
 
 
-def test_a_command_has_the_terminal_and_can_be_stopped_and_continued(shell, lab, node):
+def test_command_reads_from_the_terminal_and_supports_ctrl_z_and_fg(shell, lab, node):
     modes = termios.tcgetattr(shell.master)
     assert f"shoal: on {node} with " in start_echo(shell, lab, node)
     shell.type("one\n", "<one>")
@@ -46,7 +46,7 @@ def test_a_command_has_the_terminal_and_can_be_stopped_and_continued(shell, lab,
     assert termios.tcgetattr(shell.master) == modes
 
 
-def test_ctrl_c_ends_a_loop_of_jobs(shell, node):
+def test_ctrl_c_aborts_a_shell_loop_of_exec_commands(shell, node):
     shell.type(f"for i in 1 2; do shoal exec --on {node} sh -c 'echo run$0; exec sleep 300' $i; done\n", "run1")
     assert "run2" not in shell.type("\x03", shell.PROMPT)
 
@@ -75,7 +75,7 @@ def test_in_a_script_the_command_gets_the_terminal_when_it_reads(shell):
     shell.type("xx\n", "yx")
 
 
-def test_a_waiter_shows_what_it_waits_for_and_for_how_long(shell, lab, eventually):
+def test_claim_wait_shows_the_awaited_resources_and_the_elapsed_time(shell, lab, eventually):
     lab.start("--on", "home", "--gpus", "2", "sh", "-c", "echo ready; cat").stdout.readline()
     shell.type("shoal claim --anywhere --require node.name=home --gpus 1 --wait\n", r"\[0:01\] waiting for .*GPU")
     shell.type("\x03", shell.PROMPT)
@@ -83,7 +83,7 @@ def test_a_waiter_shows_what_it_waits_for_and_for_how_long(shell, lab, eventuall
     assert len(lab.claims()) == 1
 
 
-def test_a_table_of_claims_has_the_uuids_for_scripts_and_on_a_screen_only_if_it_is_wide(shell, lab):
+def test_claims_table_shows_gpu_uuids_only_when_piped_or_in_wide_format(shell, lab):
     claim = lab.home.call("claim", {"claim_id": "a", "gpus": 1})
     for command in ("shoal claims", "shoal claims --all"):
         tables = (shell.type(f"{command} {more}\n", shell.PROMPT) for more in ("", "-o wide", "| cat"))

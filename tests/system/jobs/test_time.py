@@ -16,7 +16,7 @@ def time_limits(lab):
 
 
 @pytest.mark.parametrize("node", ["home", "away"])
-def test_an_extended_exec_outlasts_its_first_limit_and_ends_at_the_new_one(lab, node):
+def test_extended_exec_runs_past_its_original_time_limit_and_stops_at_the_new_limit(lab, node):
     process = lab.start(
         "--on", node, "--time", "5s", "--", "sh", "-c", "echo $SHOAL_CLAIM; sleep 6.5; echo on; sleep 99"
     )
@@ -27,7 +27,7 @@ def test_an_extended_exec_outlasts_its_first_limit_and_ends_at_the_new_one(lab, 
     assert b"its time limit of 11s" in err
 
 
-def test_an_array_is_extended_as_a_whole_or_by_task(lab, shoal, eventually):
+def test_extend_raises_the_time_limit_of_a_whole_array_or_of_one_running_task(lab, shoal, eventually):
     job = submitted(shoal, "--on away --gpus 1 --array 1-4 --time 1h -- sleep 300")
     eventually(lambda: states(job) == ["running", "running", "waiting", "waiting"], "two tasks")
     assert shoal(f"extend {job} +30m")[:2] == (0, f"{job}: the time limit is now 1h30m, for 4 tasks\n")
@@ -46,7 +46,7 @@ def test_an_array_is_extended_as_a_whole_or_by_task(lab, shoal, eventually):
     assert time_limits(lab) == [5460, 5460]
 
 
-def test_the_daily_questions(shoal, eventually, monkeypatch):
+def test_jobs_shows_expected_start_times_and_idle_gpus(shoal, eventually, monkeypatch):
     running = submitted(shoal, "--on away --gpus 2 --time 58m --grace 1s --name llm -- sleep 300")
     eventually(lambda: states(running) == ["running"], "the first job")
     first, second = (submitted(shoal, line + " --on away --gpus 1 -- true") for line in ("--array 1-2", "--name last"))

@@ -8,7 +8,7 @@ import pytest
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs ELF programs and /proc")
 
 
-def test_a_foreign_interpreter_is_tried_on_each_node_and_then_exits_with_126(lab, tmp_path):
+def test_interpreter_built_for_another_architecture_is_tried_on_each_node_and_exits_with_126(lab, tmp_path):
     native = Path("/bin/sh").read_bytes()
     for name, content in {"vax": native[:18] + bytes([75, 0]) + native[20:], "script": b"#!./vax\necho ran"}.items():
         (tmp_path / name).write_bytes(content)
@@ -18,7 +18,7 @@ def test_a_foreign_interpreter_is_tried_on_each_node_and_then_exits_with_126(lab
     assert b"vax is not built for away" in err
 
 
-def test_cwd_may_be_relative(lab):
+def test_relative_cwd_is_resolved_against_the_callers_directory(lab):
     assert lab.run("--on", "away", "--cwd", "..", "pwd")[:2] == (0, bytes(lab.directory.parent) + b"\n")
 
 

@@ -60,7 +60,7 @@ def test_an_agent_bound_to_an_interface_without_ipv4_uses_its_ipv6_address(netwo
     assert one.address == host.address6
 
 
-def test_an_interface_that_comes_later_is_waited_for(network, on_host, eventually):
+def test_agent_binds_to_its_configured_interface_once_the_interface_appears(network, on_host, eventually):
     one = on_host("one")
     host = network.hosts["one"]
     one.configure(rules(bind="eth1"))

@@ -101,7 +101,7 @@ def user(directory):
     return pytest.skip("other users cannot run this installation")
 
 
-def test_one_command_on_each_machine_makes_a_cluster_also_after_a_rotation(machine):
+def test_init_on_each_machine_forms_a_cluster_even_after_a_key_rotation(machine):
     alpha, beta, gamma = map(machine, ("alpha", "beta", "gamma"))
     by_hand, by_pipe = pages.left_to(__file__, "docs/start/install.md")
     assert [block.commands for block in pages.left_to(__file__, "README.md")] == [by_hand.commands]
@@ -169,7 +169,7 @@ def test_init_replaces_a_cluster_only_with_force_and_keeps_the_old_key_and_the_c
 
 
 @pytest.mark.long
-def test_a_join_that_fails_says_why_and_can_be_corrected(machine):
+def test_join_with_an_outdated_token_reports_the_key_mismatch_and_can_be_redone(machine):
     alpha, beta = machine("alpha"), machine("beta")
     outdated = token_in(alpha.shoal("init", "--no-start"))
     current = token_in(alpha.shoal("init", "--force"))
@@ -210,7 +210,7 @@ def test_virtual_machines_join_over_their_shared_network_and_are_warned_of_their
     assert printed.endswith("joined, 2 nodes\n")
 
 
-def test_a_token_with_the_own_address_fails_and_names_the_shared_network(machine):
+def test_join_token_with_the_joiners_own_nat_address_fails_and_suggests_the_shared_network(machine):
     alpha, beta = behind_nat(machine, "172.30.0")
     token = token_in(alpha.shoal("init", "--no-start"))
     for _again in range(2):
@@ -220,7 +220,7 @@ def test_a_token_with_the_own_address_fails_and_names_the_shared_network(machine
     assert beta.shoal("init", "--join", token, "--force", "--bind", "10.79.0.0/16").endswith("joined, 2 nodes\n")
 
 
-def test_a_token_with_only_the_uplink_names_the_private_network_on_both_machines(machine):
+def test_init_and_join_suggest_the_private_network_when_the_token_has_only_the_uplink(machine):
     alpha, beta = machine("alpha"), machine("beta")
     link = "ip link add up0 type veth peer name end; ip link set up0 up; ip link set end up"
     alpha.run("sh", "-ec", f"{link}; ip address add 172.30.0.5/24 dev up0; ip route add default via 172.30.0.1")
@@ -232,7 +232,7 @@ def test_a_token_with_only_the_uplink_names_the_private_network_on_both_machines
 
 
 @pytest.mark.long
-def test_a_machine_with_only_a_direct_cable_names_the_network_of_the_cable(machine):
+def test_failed_join_over_a_direct_cable_suggests_binding_to_the_link_local_network(machine):
     alpha, beta = machine("alpha"), machine("beta", v4=False)
     beta.run("ip", "address", "add", "169.254.7.7/16", "dev", "eth0", "scope", "link")
     lasting = alpha.shoal("init")
@@ -330,7 +330,7 @@ def test_a_service_that_is_installed_later_can_read_the_key(machine):
     assert alpha.run("stat", "-c", "%U %a", "/etc/shoal/gossip.key") == "shoal 600\n"
 
 
-def test_a_fresh_token_brings_back_a_lone_member_and_changes_no_file(machine, network):
+def test_new_token_reconnects_a_member_after_address_changes_without_changing_files(machine, network):
     alpha, beta = machine("alpha"), machine("beta")
     beta.shoal("init", "--join", token_in(alpha.shoal("init")))
     for each in (alpha, beta):
@@ -341,7 +341,7 @@ def test_a_fresh_token_brings_back_a_lone_member_and_changes_no_file(machine, ne
     assert (joined["changed"], joined["nodes"]) == (False, 2)
 
 
-def test_a_machine_that_boots_in_another_subnet_serves_itself_until_it_has_its_address(machine, eventually):
+def test_machine_booted_in_another_subnet_runs_workers_on_loopback_until_its_address_returns(machine, eventually):
     alpha = machine("alpha")
     alpha.typed("mkdir /etc/shoal; echo '[labels]' >/etc/shoal/shoal.toml; shoal init --no-start")
     alpha.run("sh", "-ec", "ip address flush eth0; ip address add 10.80.0.1/24 dev eth0; ip route add default dev eth0")

@@ -41,7 +41,7 @@ def test_a_missing_address_for_http_keeps_no_other_client_waiting(network, on_ho
     eventually(lambda: subprocess.run(ask, capture_output=True, check=False).returncode == 0, "an answer by HTTP")
 
 
-def test_the_only_address_is_taken_without_any_route(network, on_host):
+def test_agent_advertises_its_only_address_when_there_is_no_route(network, on_host):
     """On a LAN without a gateway there is no default route, but the address is clear, because there is only one."""
     one = on_host("one")
     one.configure({"gossip": {"bind": f"0.0.0.0:{PORT}", "allow_plaintext": True, "profile": "local"}})
@@ -51,7 +51,7 @@ def test_the_only_address_is_taken_without_any_route(network, on_host):
     assert one.address == host.address
 
 
-def test_of_two_addresses_without_a_route_none_is_guessed_until_one_is_gone(network, on_host, eventually):
+def test_agent_with_two_addresses_and_no_route_waits_until_only_one_address_remains(network, on_host, eventually):
     one = on_host("one")
     one.configure({"gossip": {"bind": f"0.0.0.0:{PORT}", "allow_plaintext": True, "profile": "local"}})
     host = network.hosts["one"]

@@ -169,7 +169,7 @@ def test_metrics_show_pools_gpus_and_waiters(network, on_host, directory, eventu
         ),
     ],
 )
-def test_an_alert_fires_alone_in_its_situation(alert, series, tmp_path):
+def test_each_fault_fires_only_its_own_prometheus_alert(alert, series, tmp_path):
     """The series are in the notation of promtool: `1x70` is the value 1 for 70 minutes."""
     firing = [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else []
     case = {

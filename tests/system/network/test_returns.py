@@ -89,7 +89,9 @@ def test_a_machine_that_gets_another_address_keeps_its_generation(spread_out, ne
     assert mover.status()["addr"] == moved
 
 
-def test_a_whole_cluster_comes_back_without_seeds(spread_out, network, throughout, eventually):
+def test_cluster_rejoins_without_seeds_after_all_agents_are_killed_and_restarted(
+    spread_out, network, throughout, eventually
+):
     names = ("one", "two", "three", "four", "five", "six")
     agents = spread_out(*names)
     before = {agent.name: agent.status() for agent in agents}

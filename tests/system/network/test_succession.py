@@ -57,7 +57,9 @@ def test_an_actor_whose_frozen_node_returns_is_stopped_and_its_successor_stays(a
 
 @pytest.mark.root
 @pytest.mark.long
-def test_an_actor_that_began_on_the_smaller_side_is_stopped_after_the_heal(spread_out, keyed, network, eventually):
+def test_actor_started_in_the_minority_partition_is_stopped_after_the_partition_heals(
+    spread_out, keyed, network, eventually
+):
     actors = Actors(spread_out("one", "two", "three", gossip=keyed))
     actors.agents["three"].call("cordon")
     with actors.supervised_from("three", avoid="one") as first:

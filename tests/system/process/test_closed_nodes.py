@@ -6,7 +6,7 @@ import sys
 import pytest
 
 
-def test_commands_show_only_for_and_say_what_to_require(agents, shoal):
+def test_commands_show_the_only_for_restriction_of_a_node_and_the_label_to_require(agents, shoal):
     nas = agents("nas", node={"only_for": "backup"}, labels={"cpu_count": 4}).start().ready()
     for command in (["members"], ["show"]):
         assert "only for backup" in shoal(*command, agent=nas).stdout, command

@@ -17,7 +17,7 @@ _shoal
 
 
 @pytest.mark.skipif(shutil.which("zsh") is None, reason="zsh is not installed")
-def test_the_first_tab_in_zsh_has_an_answer(shoal, tmp_path):
+def test_zsh_completion_works_on_the_first_tab_press(shoal, tmp_path):
     (tmp_path / "_shoal").write_text(shoal("completion", "zsh").stdout)
     script = FIRST_TAB.format(directory=tmp_path)
     done = subprocess.run(["zsh", "-fc", script], capture_output=True, text=True, check=False, timeout=30)

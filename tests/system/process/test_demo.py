@@ -73,7 +73,7 @@ def said(process, word):
     pytest.fail(f"it never said {word!r}: {process.stderr.read()}")
 
 
-def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp_path):
+def test_demo_prints_all_its_steps_and_leaves_no_process_or_file(demo, directory, tmp_path):
     # The demo must neither use nor change an agent that the user runs.
     process = demo(SHOAL_API_SOCKET=str(tmp_path / "own.sock"), SHOAL_NODE_STATE_DIR=str(tmp_path / "own.state"))
     out, err = process.communicate(timeout=120)
@@ -123,7 +123,7 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         pytest.param("loses power", signal.SIGINT, marks=pytest.mark.big),
     ],
 )
-def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, moment, eventually):
+def test_demo_interrupted_by_a_signal_leaves_no_process_or_file(demo, directory, number, moment, eventually):
     process = demo()
     said(process, moment)
     if moment == "loses power":
@@ -136,7 +136,7 @@ def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, mom
     assert nothing_left(directory)
 
 
-def test_what_was_killed_is_stopped_with_the_others(directory):
+def test_demo_cluster_stop_reaps_all_agents_including_a_killed_agent(directory):
     class Sleepers(DemoCluster):
         @staticmethod
         def command(*_arguments):
@@ -176,7 +176,7 @@ def test_a_demo_whose_output_is_closed_leaves_nothing(demo, directory):
 
 
 @pytest.mark.long
-def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, directory, shoal):
+def test_demo_with_keep_prints_working_commands_to_query_and_stop_its_agents(demo, directory, shoal):
     process = demo("--keep")
     out, _ = process.communicate(timeout=120)
     assert process.returncode == 0

@@ -31,7 +31,7 @@ def _why_not():
 
 
 @pytest.mark.parametrize("host", NAMES)
-def test_an_agent_runs_whatever_its_host_is_called(agents, shoal, host):
+def test_agent_starts_under_a_sanitised_name_when_the_host_name_is_invalid(agents, shoal, host):
     if why := _why_not():
         pytest.skip(why)
     one = agents("one", node={"name": "", "state_dir": ""}, detect={"enabled": True})

@@ -64,7 +64,7 @@ def get(url):
         return json.load(answer)
 
 
-def test_an_agent_serves_http_on_a_port_and_beside_its_socket(one, agents, eventually):
+def test_agent_serves_http_on_a_tcp_port_and_a_unix_socket(one, agents, eventually):
     path, port = one.status()["http"]
     assert path == str(one.socket).replace("gpu-box.sock", "gpu-box.http.sock")
     two = agents("two", gossip={"seeds": [one.address]}).start().ready()
@@ -74,7 +74,7 @@ def test_an_agent_serves_http_on_a_port_and_beside_its_socket(one, agents, event
     assert not Path(path).exists()
 
 
-def test_a_second_agent_on_the_same_http_port(one, shoal, directory):
+def test_second_agent_on_the_same_http_port_exits_with_75(one, shoal, directory):
     port = one.status()["http"][1]
     done = shoal("run", "--socket", directory / "two.sock", "--bind", "127.0.0.1:0", "--http", port)
     assert done.returncode == 75
@@ -83,7 +83,7 @@ def test_a_second_agent_on_the_same_http_port(one, shoal, directory):
     assert not (directory / "two.sock").exists()
 
 
-def test_a_second_agent_on_the_same_http_socket(one, shoal, directory):
+def test_second_agent_on_the_same_http_socket_exits_with_75(one, shoal, directory):
     path = one.status()["http"][0]
     done = shoal("run", "--socket", directory / "two.sock", "--bind", "127.0.0.1:0", "--http-socket", path)
     assert done.returncode == 75
@@ -100,7 +100,9 @@ def metrics(one, parse, accept):
 @pytest.mark.parametrize(
     ("parse", "accept"), [(prometheus, "text/plain"), (openmetrics, "application/openmetrics-text")]
 )
-def test_metrics_are_what_prometheus_reads(one, agents, eventually, parse, accept):
+def test_metrics_parse_in_prometheus_and_openmetrics_format_with_plausible_values(
+    one, agents, eventually, parse, accept
+):
     agents("two", gossip={"seeds": [one.address]}).start().ready()
 
     def seen():
@@ -130,7 +132,7 @@ def curls():
 
 
 @WITHOUT_CURL
-def test_every_curl_of_the_manual_runs(one):
+def test_documented_curl_commands_succeed_against_a_real_agent(one):
     path, port = one.status()["http"]
     lines = [line for line in curls() if "/watch" not in line]
     assert len(lines) >= 4
@@ -144,7 +146,7 @@ def test_every_curl_of_the_manual_runs(one):
 
 
 @WITHOUT_CURL
-def test_the_watching_curl_of_the_manual_gets_a_snapshot(one):
+def test_documented_curl_watch_command_receives_a_snapshot_first(one):
     (line,) = (line for line in curls() if "/watch" in line)
     command = [*line.replace("localhost:7932", one.status()["http"][1]).split(), "--silent", "--max-time", "30"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as curl:
@@ -154,7 +156,7 @@ def test_the_watching_curl_of_the_manual_gets_a_snapshot(one):
 
 
 @WITHOUT_NODE
-def test_a_program_in_another_language_finds_a_node_and_follows_changes(one, eventually):
+def test_javascript_program_finds_a_node_and_follows_changes_over_http(one, eventually):
     path = one.status()["http"][0]
     command = [NODE, "-e", PROGRAM, path, "gpu_nvidia, ram_mb>=16GiB"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
@@ -168,7 +170,9 @@ def test_a_program_in_another_language_finds_a_node_and_follows_changes(one, eve
 
 
 @pytest.mark.parametrize("graceful", [True, False])
-def test_a_stream_keeps_a_cancelled_workers_claim_only_if_it_asked_to(one, shoal, eventually, graceful):
+def test_cancelled_claim_of_an_http_stream_gets_a_grace_period_only_if_graceful_is_set(
+    one, shoal, eventually, graceful
+):
     body = json.dumps({"claim_id": "actor", "cpus": 1, **({"graceful": True} if graceful else {})}).encode()
     connection = http.client.HTTPConnection("localhost")
     connection.sock = socket.socket(socket.AF_UNIX)

@@ -74,7 +74,7 @@ def test_a_member_of_the_group_cannot_change_facts_that_placement_uses(agents, d
 
 
 @pytest.mark.big
-def test_who_set_a_label_and_who_recorded_a_failure_is_seen_from_another_node(
+def test_other_nodes_see_which_user_set_a_label_or_recorded_a_failure(
     agents, directory, group, joined, eventually, shoal
 ):
     directory.chmod(0o755)

@@ -47,13 +47,13 @@ def python(libraries, directory, clean_environment):
     return run
 
 
-def test_every_library_has_a_lower_bound_and_is_used_at_it(python):
+def test_every_dependency_is_installed_at_its_declared_minimum_version(python):
     names = [each.name for each in LIBRARIES]
     used = python("-c", "import sys, importlib.metadata as m; print(*map(m.version, sys.argv[1:]))", *names)
     assert list(map(Version, used.split())) == [Version(LOWEST[name]) for name in names]
 
 
-def test_the_demo_runs(python):
+def test_demo_runs_with_the_minimum_dependency_versions(python):
     assert "All agents are stopped" in python("-m", "shoal.agent.cli", "demo")
 
 

@@ -51,7 +51,7 @@ class Caller(contextlib.ExitStack):
         return answer
 
 
-def test_each_grant_refusal_and_first_line_of_a_stream_is_valid(agents, eventually):
+def test_grants_refusals_and_first_stream_messages_match_the_openapi_schema(agents, eventually):
     box = agents("box", labels=LABELS).start().ready()
     desk = agents("desk", gossip={"seeds": [box.address]}).start().ready()
     wait_for_cluster([box, desk])

@@ -80,7 +80,7 @@ def contrast(one, other):
     return (high + 0.05) / (low + 0.05)
 
 
-def test_it_shows_who_holds_what_and_who_waits(page, cluster):
+def test_status_page_shows_claim_holders_and_waiting_requests(page, cluster):
     shows(page, "#totals", "Free GPUs\n\n2 of 2")
     reserve(cluster[1], "whole", gpus=1, cpus=8, memory="64GiB", note="training")
     reserve(cluster[1], "half", gpus=0.5)
@@ -106,7 +106,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
 
 
 @pytest.mark.long
-def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster):
+def test_status_page_shows_a_jobs_time_left_reserved_gpus_and_the_waiting_task_count(page, cluster):
     reserve(cluster[1], "first", gpus=1, job="16", time_s=7200, attached=True)
     shows(page, ".gpu.claimed", "job 16\n2 h left")
     with cluster[1].client() as client:
@@ -134,7 +134,7 @@ def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, age
 
 
 @pytest.mark.long
-def test_it_shows_what_happens_to_members(page, cluster):
+def test_status_page_shows_cordoned_and_dead_nodes_live(page, cluster):
     assert texts(page, "#counts, #link") == ["2 alive", "live"]
     cluster[0].call("cordon", {"reason": "new fans"})
     shows(page, ".card", "cordoned: new fans")
@@ -146,7 +146,7 @@ def test_it_shows_what_happens_to_members(page, cluster):
     shows(page, "#events", "vm failed")
 
 
-def test_a_requirement_a_demand_or_a_model_is_answered_as_it_is_typed(page):
+def test_search_box_lists_fitting_nodes_for_a_requirement_resource_request_or_model(page):
     for question, *answers in (
         ("gpu_nvidia, gpu_vram_mb>=20GiB", "gpu-box", "1 of 2 nodes fits"),
         ("gpu_nvidia, cpu_count>=64", "None of 2 nodes fits", "cpu_count>=64"),
@@ -169,7 +169,7 @@ def test_a_requirement_a_demand_or_a_model_is_answered_as_it_is_typed(page):
     shows(page, ".card.unfit", "vm")
 
 
-def test_nearest_begins_with_the_node_whose_gpus_are_busy(page, cluster, agents):
+def test_search_without_a_match_lists_the_node_with_busy_gpus_as_the_nearest_miss(page, cluster, agents):
     agents("arm-box", gossip={"seeds": [cluster[0].address]}).start().ready()
     reserve(cluster[0], "all", gpus=2)
     ask(page, "--gpus 1")
@@ -178,7 +178,7 @@ def test_nearest_begins_with_the_node_whose_gpus_are_busy(page, cluster, agents)
 
 
 @pytest.mark.long
-def test_all_of_it_can_be_done_by_keyboard(page):
+def test_status_page_can_be_operated_by_keyboard_alone(page):
     for stop in ("question", "filter", "", "gpu-box"):
         page.press("Tab")
         assert page.js(FOCUSED) == stop
@@ -204,7 +204,7 @@ def test_all_of_it_can_be_done_by_keyboard(page):
 
 
 @pytest.mark.long
-def test_light_and_dark_can_be_read(page):
+def test_light_and_dark_themes_have_enough_contrast(page):
     grounds = []
     for scheme in ("light", "dark"):
         page.scheme(scheme)
@@ -219,7 +219,7 @@ def test_light_and_dark_can_be_read(page):
     assert sum(grounds[1]) < 200
 
 
-def test_it_fits_a_phone_and_text_from_other_nodes_stays_text(page, cluster):
+def test_status_page_fits_a_phone_screen_and_escapes_html_from_other_nodes(page, cluster):
     reserve(cluster[1], "hostile", gpus=1, note=HOSTILE + "x" * 80)
     cluster[1].call("cordon", {"reason": HOSTILE + "x" * 80})
     ask(page, HOSTILE)
@@ -238,7 +238,7 @@ def test_it_fits_a_phone_and_text_from_other_nodes_stays_text(page, cluster):
         assert page.js("document.querySelector('#node').scrollWidth") <= width
 
 
-def test_nothing_is_asked_of_anybody_else_and_the_policy_holds(page):
+def test_status_page_contacts_no_other_host_and_enforces_its_content_security_policy(page):
     assert not [url for url in page.requests if url.endswith("/claims")], "idle nodes are not asked for claims"
     open_details(page)
     assert len(page.requests) >= 3
@@ -256,7 +256,7 @@ def test_nothing_is_asked_of_anybody_else_and_the_policy_holds(page):
 
 
 @pytest.mark.long
-def test_it_goes_on_when_the_agent_comes_back(page, cluster):
+def test_status_page_reconnects_after_an_agent_restart(page, cluster):
     one = cluster[0]
     port = one.status()["http"][1]
     one.stop()
@@ -267,7 +267,7 @@ def test_it_goes_on_when_the_agent_comes_back(page, cluster):
     shows(page, "#map", "8 of 8 unclaimed")
 
 
-def test_it_shows_workers_while_there_are_some(page, cluster):
+def test_status_page_shows_the_workers_section_only_while_workers_exist(page, cluster):
     is_hidden = "document.querySelector('#workers').parentElement.hidden"
     assert page.js(is_hidden)
     with (
@@ -282,7 +282,7 @@ def test_it_shows_workers_while_there_are_some(page, cluster):
     page.until(is_hidden)
 
 
-def test_a_service_without_a_worker_raises_the_alarm(page, cluster):
+def test_status_page_shows_an_alert_for_a_service_without_ready_workers(page, cluster):
     labels = {"count": 2, "shoal.failure": HOSTILE, "shoal.failed_at": 1}
     with cluster[1].client() as there, there.published("chat", "s", "-", state="supervising", labels=labels):
         shows(page, "#alarm", f"chat of {USER} is down: 0 of 2 ready")
@@ -293,7 +293,7 @@ def test_a_service_without_a_worker_raises_the_alarm(page, cluster):
             assert texts(page, "#alarm") == [""]
 
 
-def test_it_names_the_service_on_a_shared_gpu_and_marks_slow_and_avoided_workers(page, cluster):
+def test_status_page_names_the_service_on_a_shared_gpu_and_marks_cpu_and_ejected_workers(page, cluster):
     reserve(cluster[0], "half", gpus=0.5)
     with (
         cluster[0].client() as here,
@@ -312,7 +312,7 @@ def test_it_names_the_service_on_a_shared_gpu_and_marks_slow_and_avoided_workers
             shows(page, "#facts", "ready, avoided")
 
 
-def test_a_card_shows_only_for_and_clips_no_caption_of_a_large_node(browser, agents):
+def test_node_card_shows_the_only_for_restriction_and_clips_no_text_for_a_large_node(browser, agents):
     labels = {"cpu_count": 384, "ram_mb": 1 << 20}
     nas = agents("nas", api={"http": "127.0.0.1:0"}, node={"only_for": "backup"}, labels=labels).start().ready()
     reserve(nas, "some", cpus=0.25, memory="640GiB", node="nas")

@@ -22,7 +22,7 @@ def labels_of(agent, name="one"):
     return agent.rows()[name]["labels"]
 
 
-def test_labels_of_the_configuration_are_read_again_and_everyone_learns(agents, cluster, shoal, eventually):
+def test_reload_applies_new_config_labels_and_gossips_them_to_other_nodes(agents, cluster, shoal, eventually):
     one, two = cluster("one", "two")
     one.configure({"labels": {"rack": 8, "zone": "a"}, "gossip": {"cluster": "elsewhere"}})
     done = shoal("reload", agent=one)
@@ -33,7 +33,7 @@ def test_labels_of_the_configuration_are_read_again_and_everyone_learns(agents, 
     assert one.status()["cluster"] == "shoal"
 
 
-def test_a_bad_configuration_changes_nothing(one, shoal):
+def test_reload_with_an_invalid_config_fails_and_keeps_the_old_labels(one, shoal):
     before = labels_of(one)
     one.config.write_text(one.config.read_text() + "[gossyp]\nx = 1\n")
     done = shoal("reload", agent=one)
@@ -44,7 +44,7 @@ def test_a_bad_configuration_changes_nothing(one, shoal):
     assert one.status()["name"] == "one"
 
 
-def test_hangup_reloads_and_the_service_manager_is_told(agents, directory, eventually):
+def test_sighup_reloads_the_config_and_notifies_systemd(agents, directory, eventually):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(directory / "notify"))
         manager.settimeout(30)
@@ -61,7 +61,7 @@ def test_hangup_reloads_and_the_service_manager_is_told(agents, directory, event
         assert agent.process.poll() is None
 
 
-def test_a_hangup_warns_only_of_settings_that_need_a_restart(one, eventually):
+def test_sighup_warns_only_about_changed_settings_that_need_a_restart(one, eventually):
     one.configure({"labels": {"rack": 8}})
     one.send(signal.SIGHUP)
     eventually(lambda: labels_of(one).get("rack") == 8, "the new label")
@@ -73,7 +73,7 @@ def test_a_hangup_warns_only_of_settings_that_need_a_restart(one, eventually):
     assert "gossip.cluster" in line
 
 
-def test_many_hangups_at_once_do_no_harm(one, eventually):
+def test_agent_applies_the_latest_config_after_a_burst_of_sighups(one, eventually):
     for _ in range(50):
         one.send(signal.SIGHUP)
     one.configure({"labels": {"rack": 9}})
@@ -97,7 +97,7 @@ def has_ended(child):
     return os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
-def test_the_end_of_its_terminal_stops_it(agents, eventually, clean_environment):
+def test_agent_exits_when_its_terminal_closes(agents, eventually, clean_environment):
     agent = agents("one")
     child, terminal = on_a_terminal(agent, clean_environment())
     try:
@@ -112,7 +112,7 @@ def test_the_end_of_its_terminal_stops_it(agents, eventually, clean_environment)
         os.waitpid(child, 0)
 
 
-def test_nohup_lets_it_outlive_its_terminal(agents, eventually, clean_environment):
+def test_agent_under_nohup_keeps_running_when_its_terminal_closes(agents, eventually, clean_environment):
     agent = agents("one")
     child, terminal = on_a_terminal(agent, clean_environment(), ignoring=True)
     try:
@@ -125,7 +125,9 @@ def test_nohup_lets_it_outlive_its_terminal(agents, eventually, clean_environmen
         os.waitpid(child, 0)
 
 
-def test_a_real_machine_shows_warnings_and_free_space_where_they_belong(agents, directory, shoal, eventually):
+def test_status_shows_free_disk_space_and_each_command_shows_a_detection_warning_once(
+    agents, directory, shoal, eventually
+):
     labels = directory / "labels.d"
     labels.mkdir()
     (labels / "site").write_text("site/rack=7\nno label at all\n")
@@ -148,7 +150,7 @@ def test_a_real_machine_shows_warnings_and_free_space_where_they_belong(agents, 
     assert "site/rack" in done.stdout
 
 
-def test_detect_writes_what_other_systems_take(shoal):
+def test_detect_prints_labels_in_kubernetes_format(shoal):
     done = subprocess.run(
         [sys.executable, "-m", "shoal.agent.cli", "detect", "--as", "k8s-labels"],
         capture_output=True,
@@ -161,7 +163,7 @@ def test_detect_writes_what_other_systems_take(shoal):
     assert all(len(line.partition("=")[2]) <= 63 for line in lines)
 
 
-def test_a_socket_that_was_deleted_is_there_again_after_a_hangup_signal(agents, eventually):
+def test_sighup_recreates_a_deleted_api_socket(agents, eventually):
     """As when systemd-tmpfiles deletes the socket of a running agent."""
     one = agents("one").start().ready()
     with one.client() as kept:

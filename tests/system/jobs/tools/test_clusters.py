@@ -53,7 +53,7 @@ def user(closed_user):
     return closed_user
 
 
-def test_the_example_of_dask(user):
+def test_documented_dask_example_returns_the_expected_results(user):
     with user.only_away():
         assert user.python(*user.examples("Dask")) == [1, 2, 3]
 
@@ -80,7 +80,7 @@ print(json.dumps([*told, claims()]))
     assert (node, claims) == ("away", 0)
 
 
-def test_dask_refuses_what_never_fits_and_tells_of_a_worker_that_fails(user):
+def test_dask_cluster_refuses_an_infeasible_request_and_logs_a_failing_worker(user):
     program = """
 import logging
 try:
@@ -98,7 +98,7 @@ print(json.dumps(told))
 
 
 @pytest.mark.parametrize("end", ["pass", "os.kill(os.getpid(), 9)"])
-def test_dask_gives_all_back_if_the_cluster_is_never_closed(user, end):
+def test_dask_claims_are_released_when_the_program_exits_without_closing_the_cluster(user, end):
     user.write(
         "program.py", f"{DASK}\ncluster = ShoalCluster(1, gpus=1, node='away')\ncluster.wait_for_workers(1)\n{end}"
     )
@@ -125,7 +125,7 @@ def example(user):
 
 
 @needs_ray
-def test_the_example_of_ray_has_the_gpus_of_both_nodes_and_gives_all_back(user, example):
+def test_documented_ray_example_uses_the_gpus_of_both_nodes_and_releases_all_claims(user, example):
     user.run(example)
     cpus, _, places = json.loads(*user.read("result"))
     assert (cpus, places) == (8, [[node, gpu, None] for node in ("away", "home") for gpu in "01"])
@@ -141,7 +141,7 @@ def test_two_ray_nodes_share_a_machine_and_an_error_reaches_the_caller(user, exa
 
 
 @needs_ray
-def test_a_cancel_ends_a_ray_cluster(user, example):
+def test_cancelling_a_ray_job_stops_all_ray_processes_and_releases_the_claims(user, example):
     job = user.run(example.replace("shoal exec", "shoal submit").replace("--cpus 4", "--cpus 2") + " stay")[0].strip()
     user.eventually(lambda: user.read("result"), "the script", within=180)
     assert ray_processes(user)

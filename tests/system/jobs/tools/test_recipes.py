@@ -52,7 +52,7 @@ def interrupt(user, line):
     user.await_claims(0)
 
 
-def test_the_example_of_a_slurm_script(user):
+def test_documented_slurm_script_runs_its_array_tasks_with_the_sbatch_options(user):
     script, commands = user.examples("Run a Slurm script")
     user.write("job.sh", script)
     with user.only_away():
@@ -65,7 +65,7 @@ def test_the_example_of_a_slurm_script(user):
     assert [(task["name"], task["memory_mb"]) for task in user.tasks(second)] == [("sweep", 16384)]
 
 
-def test_a_slurm_script_from_windows_fails_waits_for_another_and_is_cancelled(user):
+def test_slurm_script_with_crlf_and_bom_honours_its_dependency_and_output_directives(user):
     user.write("stay.sh", "#!/bin/sh\nexec python train.py stay\n")
     first = user.run("shoal submit --on away --gpus 1 stay.sh")[0].strip()
     lines = [
@@ -87,7 +87,7 @@ def test_a_slurm_script_from_windows_fails_waits_for_another_and_is_cancelled(us
 
 @pytest.mark.big
 @needs("snakemake_executor_plugin_cluster_sync")
-def test_the_recipe_for_snakemake(user):
+def test_documented_snakemake_recipe_runs_rules_as_jobs_and_reports_failures(user):
     user.write("Snakefile", SNAKEFILE)
     line = user.examples("Snakemake")[0].strip()
     with user.only_away():
@@ -99,7 +99,7 @@ def test_the_recipe_for_snakemake(user):
 
 @pytest.mark.big
 @needs("optuna")
-def test_the_recipe_for_optuna(user):
+def test_documented_optuna_recipe_runs_all_trials_and_reports_failures(user):
     program, line = user.examples("Optuna")
     user.write("tune.py", program)
     with user.only_away():
@@ -118,7 +118,7 @@ def test_the_recipe_for_optuna(user):
 
 @pytest.mark.big
 @pytest.mark.skipif(shutil.which("parallel") is None, reason="GNU parallel is not installed")
-def test_the_recipe_for_gnu_parallel(user):
+def test_documented_gnu_parallel_recipe_runs_all_combinations_and_reports_failures(user):
     line = user.examples("GNU parallel")[0].strip()
     with user.only_away():
         printed = sorted(user.run(line)[0].splitlines())

@@ -47,7 +47,7 @@ def printed_behind_srun(user, program):
     return json.loads(user.read("job.out")[0].splitlines()[-1])
 
 
-def test_the_signal_the_excluded_node_and_the_temporary_directory(user, eventually):
+def test_slurm_script_gets_its_warning_signal_node_exclusion_and_temporary_directory(user, eventually):
     user.write("listener.py", LISTENER)
     user.write("step.sh", WARNED.format(prefix="", name="step"))
     user.write("shell.sh", WARNED.format(prefix="B:", name="shell"))
@@ -58,7 +58,7 @@ def test_the_signal_the_excluded_node_and_the_temporary_directory(user, eventual
     eventually(lambda: not Path(shell[1]).exists() and not Path(step[1]).exists(), "the removal of both directories")
 
 
-def test_the_signal_skips_a_program_that_saves_only_at_sigterm(user):
+def test_slurm_warning_signal_does_not_kill_a_program_that_handles_only_sigterm(user):
     user.write("saver.py", SAVER)
     user.write("uv", '#!/bin/sh\n"$@" &\ntrap "kill -s USR1 $!" USR1\nwait\n')  # the real uv passes the signal on too
     (user.directory / "uv").chmod(0o755)
@@ -85,7 +85,7 @@ def test_a_script_that_requeues_itself_saves_and_runs_again(user):
     assert [line for line in lines if not line.startswith("shoal:")] == ["saved", "finished", "resumed"]
 
 
-def test_a_cancelled_loop_of_steps_in_a_pipeline_starts_no_further_run(user):
+def test_cancel_stops_a_piped_srun_loop_before_its_next_iteration(user):
     user.write("saver.py", SAVER)
     user.write(
         "job.sh", "#!/bin/bash\n#SBATCH -c 1\nfor run in 1 2; do srun -o $run.out python -S saver.py; done | cat"
@@ -95,7 +95,7 @@ def test_a_cancelled_loop_of_steps_in_a_pipeline_starts_no_further_run(user):
     assert user.read("?.out") == ["saved\n"]
 
 
-def test_after_a_cancelled_step_in_the_background_its_subshell_has_the_grace(user):
+def test_background_subshell_gets_the_grace_period_after_its_srun_step_is_cancelled(user):
     user.write("saver.py", SAVER)
     # The sleep outlasts the 2 s that other launchers get.
     steps = "srun -o 1.out python -S saver.py; sleep 3; cp 1.out 2.out; srun touch 3.out"
@@ -105,7 +105,7 @@ def test_after_a_cancelled_step_in_the_background_its_subshell_has_the_grace(use
     assert user.read("?.out") == ["saved\n"] * 2
 
 
-def test_submitit_does_not_take_a_script_for_slurm(user):
+def test_submitit_does_not_detect_slurm_inside_a_submitted_script(user):
     pytest.importorskip("submitit", reason="submitit is not installed")
     program = """
 import json, submitit
@@ -117,7 +117,7 @@ print(json.dumps([submitit.AutoExecutor.which(), SlurmJobEnvironment().activated
 
 
 @pytest.mark.big
-def test_lightning_does_not_take_a_script_for_slurm(user):
+def test_lightning_does_not_detect_slurm_inside_a_submitted_script(user):
     pytest.importorskip("lightning", reason="lightning is not installed")
     program = """
 import json, lightning

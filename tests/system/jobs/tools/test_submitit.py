@@ -38,7 +38,7 @@ main()
 """
 
 
-def test_a_map_is_an_array_whose_results_logs_and_errors_come_back(user):
+def test_submitit_map_runs_as_an_array_job_and_returns_results_logs_and_errors(user):
     program = """
 from shoal.agent import Client
 
@@ -81,7 +81,7 @@ print(json.dumps([*states, [error_of(job) for job in jobs]]))
 
 
 @pytest.mark.big
-def test_only_a_checkpoint_goes_on_after_the_time_limit(user):
+def test_only_checkpointable_jobs_are_requeued_after_the_time_limit(user):
     program = """
 class Training(submitit.helpers.Checkpointable):
     def __init__(self, rounds, then=lambda: None):
@@ -111,7 +111,7 @@ print(json.dumps([jobs[0].result(), [error_of(job) for job in jobs[1:]], [job.jo
 
 
 @pytest.mark.big
-def test_a_checkpoint_outlasts_the_end_of_data_loaders_and_a_retry_goes_on_from_it(user):
+def test_checkpoint_completes_although_data_loaders_die_and_a_retry_resumes_from_it(user):
     program = """
 import signal, subprocess
 
@@ -146,7 +146,7 @@ print(json.dumps([job.job_id, error_of(job)]))
 
 
 @pytest.mark.big
-def test_nodes_and_tasks_are_copies_that_keep_their_own_gpus(user):
+def test_submitit_nodes_and_tasks_run_as_gang_copies_with_separate_gpus(user):
     program = """
 def work():
     torch = submitit.helpers.TorchDistributedEnvironment().export()
@@ -164,7 +164,7 @@ print(json.dumps([executor(shoal_node=None, **shape).submit(work).results() for 
 
 
 @pytest.mark.big
-def test_the_error_of_one_copy_is_that_of_the_job(user):
+def test_exception_in_one_task_of_a_multi_node_job_is_raised_as_the_jobs_error(user):
     program = """
 job = executor(shoal_node=None, nodes=2).submit(lambda: time.sleep(300 / (1 - submitit.JobEnvironment().global_rank)))
 print(json.dumps(error_of(job)))
@@ -175,14 +175,14 @@ print(json.dumps(error_of(job)))
 
 
 @pytest.mark.big
-def test_a_crash_names_its_node_and_a_job_is_found_again_from_another_node(user):
+def test_crashed_job_unpickled_on_another_node_reports_its_node_and_exit_code(user):
     user.python(BEGINNING + "import pickle; pickle.dump(executor().submit(os._exit, 3), open('job', 'wb')); print(0)")
     elsewhere = f"import pickle; os.environ['SHOAL_API_SOCKET'] = '{user.lab.away.socket}'\n"
     error = user.python(BEGINNING + elsewhere + "print(json.dumps(error_of(pickle.load(open('job', 'rb')))))")
     assert "On away: exit code 3" in error
 
 
-def test_what_cannot_run_is_refused_at_submit_and_other_programs_stay_as_they_are(user):
+def test_infeasible_submitit_job_is_refused_and_the_default_executor_is_unchanged(user):
     program = """
 told = [submitit.AutoExecutor.which(), submitit.AutoExecutor("logs", cluster="local")._deprecated_args["time"]]
 for parameters in ({"gpus_per_node": 64}, {"gpus_per_node": 3, "tasks_per_node": 2}):
@@ -198,7 +198,7 @@ print(json.dumps([*told, os.listdir("logs")]))
 
 
 @pytest.mark.big
-def test_the_example_of_submitit(user):
+def test_documented_submitit_example_returns_the_expected_results(user):
     with user.only_away():
         assert user.python(*user.examples("submitit")) == [4, 9, 16]
 
@@ -213,14 +213,14 @@ def train(user):
     return user.examples("Hydra")[0]
 
 
-def test_the_example_of_hydra(user, train):
+def test_documented_hydra_example_runs_each_sweep_value_as_a_task(user, train):
     with user.only_away():
         user.run(train)
     assert user.read("result*") == ["1 away 1", "2 away 1", "3 away 1"]
 
 
 @pytest.mark.big
-def test_hydra_raises_the_error_of_a_task_and_of_a_cancel(user, train):
+def test_hydra_launcher_reports_a_failed_or_cancelled_task(user, train):
     trace = "line 7, in main\nValueError: the rate is zero\n"
     assert trace in user.run(train.replace("1,2,3", "1,0"), fails=True)[1]
     good, crashed = user.tasks("--all")[-2:]
@@ -243,7 +243,7 @@ def test_hydra_raises_the_error_of_a_task_and_of_a_cancel(user, train):
         ("ray", "import runpy; runpy.run_module('shoal.agent.integrations.ray_cluster', run_name='__main__')"),
     ],
 )
-def test_a_missing_library_is_named(user, library, line):
+def test_importing_an_integration_without_its_library_names_the_package_to_install(user, library, line):
     user.write("program.py", f"import sys; sys.modules[{json.dumps(library)}] = None; {line}")
     package = library.rpartition(".")[2].replace("_", "-")
     assert user.run("python program.py", fails=True)[1].endswith(f" install {package}\n")
