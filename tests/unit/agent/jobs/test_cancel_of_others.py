@@ -45,7 +45,7 @@ def test_only_the_task_with_the_shown_id_is_cancelled():
     assert agent.cancelled == ["ann 1_2 alpha"]
 
 
-def test_an_array_loses_its_waiter_first_and_also_the_task_that_starts_meanwhile(monkeypatch):
+def test_array_cancel_removes_waiting_tasks_first_and_catches_a_task_that_starts_meanwhile(monkeypatch):
     clock = iter(range(99))
     monkeypatch.setattr(of_others, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
     agent = Agent([row("ann", "1_1")], [row("ann", "1_3", count=3)], later=[row("ann", "1_2"), row("bob", "1")])
@@ -53,7 +53,7 @@ def test_an_array_loses_its_waiter_first_and_also_the_task_that_starts_meanwhile
     assert agent.cancelled == ["ann 1_3 alpha", "ann 1_1 alpha", "ann 1_2 alpha"]
 
 
-def test_an_id_of_two_users_needs_the_name_of_one():
+def test_cancelling_a_job_id_shared_by_two_users_requires_a_user_name():
     agent = Agent([row("ann", "1"), row("bob", "1")])
     with pytest.raises(UsageError, match="ann and bob each have a job 1@alpha"):
         cancel(agent, "1@alpha")
@@ -72,7 +72,7 @@ def test_an_id_of_two_users_needs_the_name_of_one():
     ],
     ids=["no administrator", "the caller has that id too", "one waiter for many tasks"],
 )
-def test_nothing_is_cancelled_that_may_not_be_meant(agent, error):
+def test_cancel_of_another_users_task_does_nothing_if_unauthorized_or_ambiguous(agent, error):
     with pytest.raises(error):
         cancel(agent, "1_2@alpha")
     assert agent.cancelled == []
@@ -86,7 +86,7 @@ def test_nothing_is_cancelled_that_may_not_be_meant(agent, error):
         ("1", "admin", "to cancel it: shoal cancel 1@alpha"),
     ],
 )
-def test_the_refusal_names_the_owner_and_the_way(word, level, hint, monkeypatch):
+def test_refused_cancel_names_the_job_owner_and_the_command_to_use(word, level, hint, monkeypatch):
     monkeypatch.setattr(control, "supports_time_limits", lambda _hello: False)
     agent = Agent([row("ann", "1_2"), row("bob", "11")], level=level)
     with pytest.raises(NoMatch, match=f"there is no job {word} of yours") as refused:

@@ -30,7 +30,7 @@ def test_jobs_that_have_not_started_go_first_and_then_arrays_take_turns(queue, g
 
 
 @pytest.mark.parametrize("gpus", [1, 2])
-def test_the_job_that_goes_first_has_the_age_of_the_sweep_and_no_more(queue, gpus):
+def test_new_job_that_overtakes_an_array_inherits_the_waiting_time_of_the_array(queue, gpus):
     queue.submit(9)
     run(queue)
     queue.now += 600
@@ -39,7 +39,7 @@ def test_the_job_that_goes_first_has_the_age_of_the_sweep_and_no_more(queue, gpu
     assert sorted(each.args["waited_s"] for each in queue.line().values())[:-1] in ([], [0])
 
 
-def test_a_retry_avoids_the_nodes_where_it_has_failed_and_keeps_no_other_task_from_them(queue):
+def test_retried_task_avoids_nodes_where_it_failed_while_other_tasks_may_use_them(queue):
     queue.submit(3, retries=3)
     run(queue, "a", 1)
     assert queue.avoided() == {"1_0": ["a"], "1_1": []}
@@ -49,7 +49,7 @@ def test_a_retry_avoids_the_nodes_where_it_has_failed_and_keeps_no_other_task_fr
     assert queue.avoided() == {"1_0": ["a", "b"], "1_1": []}
 
 
-def test_the_retry_of_a_single_job_keeps_no_other_job_from_its_node(queue):
+def test_node_avoided_by_a_retried_job_stays_available_to_other_jobs(queue):
     queue.submit(retries=1)
     queue.submit()
     run(queue, "a", 1)
@@ -69,7 +69,7 @@ def test_a_retry_goes_anywhere_if_no_other_node_fits(queue, are_others_down):
     assert queue.avoided() == {"1": []}
 
 
-def test_two_requests_of_one_job_do_not_pass_its_limit_of_running_tasks(queue):
+def test_job_at_its_max_running_limit_requests_no_further_claims(queue):
     queue.submit(3, retries=1, max_running=1)
     run(queue, "a", 1)
     queue.start("a")
@@ -106,7 +106,7 @@ def test_no_node_is_left_out_if_the_job_fails_everywhere(queue):
     assert queue.avoided() == {"1_7": []}
 
 
-def test_failures_after_which_a_node_succeeds_were_the_tasks_own(queue):
+def test_node_is_not_avoided_if_a_task_succeeds_there_after_failures(queue):
     queue.submit(20)
     for node, code in zip("abbbaaa", (0, 1, 1, 1, 1, 1, 0), strict=True):
         run(queue, node, code)
@@ -132,7 +132,7 @@ def without_directory(queue, seconds):
         queue.wait(1)
 
 
-def test_the_directory_of_a_job_that_has_run_may_be_away_for_two_minutes_each_time(queue):
+def test_started_array_tolerates_each_outage_of_its_directory_for_two_minutes(queue):
     queue.submit(4)
     for _ in range(2):
         run(queue)
@@ -143,7 +143,7 @@ def test_the_directory_of_a_job_that_has_run_may_be_away_for_two_minutes_each_ti
     assert queue.states() == ["done", "done", "failed", "failed"]
 
 
-def test_a_long_outage_of_the_directory_fails_each_waiting_job_only_after_its_own_try(queue):
+def test_long_directory_outage_fails_each_waiting_job_only_after_that_job_was_tried(queue):
     for _ in range(3):
         queue.submit()
     queue.now += 600
@@ -154,7 +154,7 @@ def test_a_long_outage_of_the_directory_fails_each_waiting_job_only_after_its_ow
     assert (queue.states(), tried) == (["failed"] * 3, {b"1.log", b"2.log", b"3.log"})
 
 
-def test_a_job_does_not_fail_for_the_files_of_another(queue):
+def test_missing_directory_of_one_job_does_not_fail_the_next_job(queue):
     queue.submit()
     queue.submit()
     queue.hear(queue.prepare(), ended=NO_DIRECTORY)
@@ -174,7 +174,7 @@ def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
     assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
 
 
-def test_a_task_that_no_link_could_carry_fails_alone(queue, spec):
+def test_task_too_large_to_send_fails_without_affecting_other_tasks(queue, spec):
     batch = BatchJob(spec=spec.replace(arguments=[b"echo", b"{}" * 200]), is_array=True)
     queue.store.add_job(batch, [b"x" * 100_000, b"short"], "token", queue.now)
     queue.dispatcher.reconcile_requests()
@@ -195,7 +195,7 @@ def test_a_job_whose_definition_is_damaged_fails_alone(queue, spec):
 
 
 @pytest.mark.parametrize("damage", ["x'80'", "x'c1'", "x'81a47370656305'"], ids=["empty", "no msgpack", "wrong type"])
-def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_while_it_runs(queue, damage):
+def test_queue_restarts_and_lists_tasks_when_a_running_jobs_definition_is_corrupt(queue, damage):
     queue.submit()
     queue.submit(2, retries=1)
     keys = queue.start(), queue.start()
@@ -210,12 +210,12 @@ def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_whi
     assert "its definition cannot be read" in page["tasks"][2]["reason"]
 
 
-def test_a_log_that_no_file_can_be_named_is_refused():
+def test_log_path_longer_than_4095_bytes_is_rejected():
     with pytest.raises(BadArgument, match="the limit is 4095"):
         validated_log_pattern(b"logs/" * 4000)
 
 
-def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
+def test_backoff_after_a_refused_claim_expires_although_the_wall_clock_is_set_back(queue):
     queue.submit()
     queue.refuse("1", verdict="")
     assert queue.line() == {}
@@ -224,7 +224,7 @@ def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
     assert list(queue.line()) == ["1"]
 
 
-def test_a_waiting_job_does_not_blame_a_node_that_it_excludes(queue):
+def test_waiting_reason_omits_login_errors_of_nodes_that_the_job_excludes(queue):
     queue.links.down |= {"a": "no login at a", "b": "no login at b"}
     queue.submit()
     queue.line()["1"].unusable_avoided_nodes = frozenset({"a"})

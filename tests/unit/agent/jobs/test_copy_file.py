@@ -31,7 +31,7 @@ def remounted(folder, keeper):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_a_keeper_that_has_lost_its_lock_still_counts_and_its_result_arrives(tmp_path):
+def test_job_result_is_still_recorded_after_a_remount_drops_the_status_file_lock(tmp_path):
     file = remounted(tmp_path, processes.process_fingerprint(os.getpid()))
     assert read_copy_status(str(tmp_path), "a").ended is None
     file.record_status(CopyEnded(code=7))
@@ -39,12 +39,12 @@ def test_a_keeper_that_has_lost_its_lock_still_counts_and_its_result_arrives(tmp
     assert read_copy_status(str(tmp_path), "a").ended.code == 7
 
 
-def test_another_process_with_the_keepers_pid_does_not_count(tmp_path):
+def test_job_is_lost_if_its_keeper_pid_was_recorded_in_an_earlier_boot(tmp_path):
     remounted(tmp_path, f"an-earlier-boot {os.getpid()} 1").close()
     assert read_copy_status(str(tmp_path), "a").ended.cause == LOST
 
 
-def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_removed(tmp_path):
+def test_status_write_fails_while_the_folder_is_missing_but_is_skipped_after_file_removal(tmp_path):
     (folder := tmp_path / "home").mkdir()
     file = remounted(folder, "")
     shutil.move(folder, tmp_path / "away")
@@ -60,7 +60,7 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("rank", ["", ".0"], ids=["one copy", "one of several"])
-def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_lives(rank):
+def test_job_without_a_status_file_counts_as_running_while_a_process_has_its_claim_id(rank):
     attempt = os.urandom(8).hex()
     never_began = MissingStatusFileFallback(f"{attempt}.0").read_status()
     assert (never_began.started, never_began.ended) == (None, CopyEnded(code=0))
@@ -84,7 +84,7 @@ def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_
         (b"0::/system.slice/cron.service", False),
     ],
 )
-def test_a_local_job_expects_a_hangup_only_in_the_scope_of_a_login(tmp_path, monkeypatch, cgroup, is_expected):
+def test_local_job_expects_sighup_only_inside_a_login_session_cgroup(tmp_path, monkeypatch, cgroup, is_expected):
     monkeypatch.setattr(logout.processes, "read_proc_file", lambda *_: cgroup)
     file = CopyStatusFile(str(tmp_path), PrepareCopy(key="a", log=b"a.log", is_local=True))
     file.close()

@@ -23,16 +23,16 @@ def next_steps(deadlines):
     return pytest.approx(now), deadlines.take_due_steps(now)
 
 
-def test_a_command_without_a_limit_never_wakes_its_keeper():
+def test_running_command_without_a_time_limit_has_no_deadline():
     assert running().next_step_at() == NEVER
 
 
-def test_only_a_detached_keeper_gives_up_waiting_for_the_order_to_start():
+def test_only_a_detached_keeper_times_out_waiting_for_the_start_message():
     assert CommandDeadlines(JobTerms(), 5, is_detached=False).next_step_at() == NEVER
     assert next_steps(CommandDeadlines(JobTerms(time_s=1), 5, is_detached=True)) == (65, [KeeperStep.FINISH])
 
 
-def test_an_end_before_the_start_signals_nothing():
+def test_cancel_before_the_command_starts_sends_no_signal():
     deadlines = CommandDeadlines(JobTerms(), 0, is_detached=False)
     deadlines.begin_stop(3, CANCELLED)
     assert (next_steps(deadlines), deadlines.cause) == ((3, [KeeperStep.FINISH]), CANCELLED)
@@ -50,7 +50,7 @@ def test_the_time_limit_brings_sigterm_and_after_the_grace_sigkill_until_all_are
     assert (next_steps(deadlines), deadlines.cause) == ((130.06, [KeeperStep.FINISH]), TIMEOUT)
 
 
-def test_the_limit_of_the_claim_leaves_the_whole_grace():
+def test_sigterm_is_sent_early_enough_for_the_full_grace_period_before_the_claim_expires():
     deadlines = running(time_s=100, grace_s=30)
     deadlines.claim_ends_at = 128
     assert [next_steps(deadlines), next_steps(deadlines)] == [
@@ -59,7 +59,7 @@ def test_the_limit_of_the_claim_leaves_the_whole_grace():
     ]
 
 
-def test_a_limit_that_moves_takes_the_deadlines_along():
+def test_extending_the_time_limit_postpones_sigterm():
     deadlines = running(time_s=100, grace_s=30)
     deadlines.claim_ends_at = 131
     assert deadlines.take_due_steps(90) == []
@@ -67,7 +67,7 @@ def test_a_limit_that_moves_takes_the_deadlines_along():
     assert next_steps(deadlines) == (200, [KeeperStep.TERMINATE])
 
 
-def test_a_lost_claim_cuts_a_grace_short_and_changes_no_cause():
+def test_lost_claim_shortens_the_grace_period_without_changing_the_stop_cause():
     deadlines = running(grace_s=30)
     deadlines.begin_stop(10, CANCELLED)
     assert deadlines.take_due_steps(10) == [KeeperStep.TERMINATE]
@@ -76,7 +76,7 @@ def test_a_lost_claim_cuts_a_grace_short_and_changes_no_cause():
     assert (next_steps(deadlines), deadlines.cause) == ((17, [KeeperStep.KILL]), CANCELLED)
 
 
-def test_what_a_command_leaves_behind_gets_a_second_and_the_command_keeps_its_own_result():
+def test_leftover_processes_get_sigterm_within_a_second_without_changing_the_exit_cause():
     deadlines = running(time_s=10.5)
     deadlines.record_exit(5, 0)
     assert next_steps(deadlines) == (6, [KeeperStep.TERMINATE])
@@ -94,14 +94,14 @@ def test_what_a_command_leaves_behind_gets_a_second_and_the_command_keeps_its_ow
         (signal.SIGWINCH, 2, "", KeeperStep.TERMINATE),
     ],
 )
-def test_a_request_to_end_that_was_just_passed_on_is_not_repeated(number, ends_at, cause, step):
+def test_recently_forwarded_sigterm_is_not_sent_to_the_command_again(number, ends_at, cause, step):
     deadlines = running(is_detached=False, grace_s=30)
     deadlines.record_forwarded_signal(1, number)
     deadlines.begin_stop(ends_at, cause)
     assert deadlines.take_due_steps(ends_at) == [step]
 
 
-def test_ctrl_c_counts_as_passed_on():
+def test_exit_by_sigint_is_treated_as_a_forwarded_signal():
     deadlines = running(is_detached=False)
     deadlines.record_exit(4, OF_SIGINT)
     assert (next_steps(deadlines), deadlines.forwarded_signal) == ((5, [KeeperStep.TERMINATE_OTHERS]), signal.SIGINT)
@@ -118,7 +118,7 @@ def test_after_a_death_by_sigterm_the_keeper_waits_a_second_for_a_shutdown(shutd
     assert (next_steps(deadlines), deadlines.cause) == ((finish_at, [KeeperStep.FINISH]), cause)
 
 
-def test_the_warning_comes_once_before_the_limit_and_again_before_an_extended_one():
+def test_warning_signal_is_sent_once_before_the_time_limit_and_again_after_an_extension():
     deadlines = running(time_s=100, grace_s=0, warning_signal="SIGUSR1", warning_s=30)
     deadlines.claim_ends_at = 100
     assert next_steps(deadlines) == (69.9, [KeeperStep.WARN])
@@ -131,12 +131,12 @@ def test_the_warning_comes_once_before_the_limit_and_again_before_an_extended_on
     ]
 
 
-def test_a_warning_needs_a_limit_and_never_comes_at_the_start():
+def test_warning_signal_requires_a_time_limit_and_is_never_sent_at_job_start():
     assert running(warning_signal="SIGUSR1", warning_s=60).next_step_at() == NEVER
     assert next_steps(running(time_s=60, warning_signal="SIGUSR1", warning_s=90)) == (30, [KeeperStep.WARN])
 
 
-def test_spared_workers_are_looked_after_only_while_there_are_any():
+def test_postponed_sigterm_is_rechecked_only_while_processes_are_still_spared():
     deadlines = running(time_s=10, grace_s=30)
     assert next_steps(deadlines) == (10, [KeeperStep.TERMINATE])
     deadlines.record_sigterm_postponed(10)
@@ -144,7 +144,7 @@ def test_spared_workers_are_looked_after_only_while_there_are_any():
 
 
 @pytest.mark.parametrize(("notice_s", "ends_at"), [(NEVER, 30), (6, 14)])
-def test_sparing_leaves_a_third_of_the_time_until_sigkill(notice_s, ends_at):
+def test_sigterm_is_postponed_for_at_most_two_thirds_of_the_time_until_sigkill(notice_s, ends_at):
     deadlines, now = running(grace_s=30), 10
     deadlines.record_claim_lost(now, "gone", notice_s)
     while deadlines.take_due_steps(now) != [KeeperStep.END_SPARING]:
@@ -204,7 +204,7 @@ def sigterm_after_a_cancel(deadlines, busy_from, busy_until):
 
 
 @pytest.mark.parametrize(("round_trip_s", "terminated"), [(0.4, 11.05), (float("inf"), 12)])
-def test_an_unused_worker_waits_for_distant_clients(round_trip_s, terminated):
+def test_sigterm_to_an_unused_worker_is_delayed_by_the_client_round_trip_time(round_trip_s, terminated):
     deadlines = serving()
     deadlines.record_worker_unused(10, round_trip_s)
     assert sigterm_after_a_cancel(deadlines, 0, 0) == terminated
@@ -237,7 +237,7 @@ def test_sigterm_waits_for_requests_within_the_limits_and_the_whole_grace_follow
 
 
 @pytest.mark.parametrize(("limit", "terminated"), [(NEVER, 130), (41.1, 11), (20, 10)])
-def test_a_claim_that_ends_sooner_cuts_the_drain_short(limit, terminated):
+def test_early_claim_expiry_shortens_the_connection_drain(limit, terminated):
     deadlines = serving(grace_s=30)
     deadlines.claim_ends_at = limit
     assert sigterm_after_a_cancel(deadlines, 0, NEVER) == terminated
@@ -251,7 +251,7 @@ def test_a_claim_that_ends_sooner_cuts_the_drain_short(limit, terminated):
         lambda each: each.record_health(may_serve=False),
     ],
 )
-def test_there_is_no_such_moment_without_a_claim_at_a_shutdown_or_for_a_worker_that_does_not_serve(fact):
+def test_worker_gets_sigterm_without_a_drain_on_claim_loss_shutdown_or_when_not_serving(fact):
     deadlines = serving()
     fact(deadlines)
     deadlines.begin_stop(10, CANCELLED)
@@ -277,7 +277,7 @@ def test_a_worker_is_withdrawn_when_its_first_process_exits():
     ],
     ids=["done", "failed", "Ctrl-C", "signal", "cancel", "another copy", "shutdown"],
 )
-def test_only_a_command_that_exits_by_itself_leaves_processes_behind(before, code, is_left_behind):
+def test_leftover_processes_are_reported_only_if_the_command_exited_by_itself(before, code, is_left_behind):
     deadlines = running(grace_s=30)
     before(deadlines)
     deadlines.record_exit(5, code)

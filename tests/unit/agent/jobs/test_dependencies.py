@@ -53,7 +53,7 @@ def home(queue, spec, grant):
     home.beta.store.close()
 
 
-def test_jobs_wait_for_another_queue_also_over_a_restart_and_follow_its_result(home):
+def test_dependency_on_another_queues_job_survives_a_restart_and_follows_its_result(home):
     home.alpha.submit()
     key = home.alpha.start()
     first = home.submit(after=["1"])
@@ -78,7 +78,7 @@ def test_jobs_wait_for_another_queue_also_over_a_restart_and_follow_its_result(h
     assert list(home.beta.line()) == ["1"]
 
 
-def test_a_store_that_is_away_or_unreadable_decides_nothing_and_one_that_was_taken_over_counts(home):
+def test_dependent_job_keeps_waiting_until_the_other_queues_store_is_readable_again(home):
     home.alpha.submit()
     home.submit(after=["1"])
     home.alpha.end(home.alpha.start(), 0)
@@ -96,7 +96,7 @@ def test_a_store_that_is_away_or_unreadable_decides_nothing_and_one_that_was_tak
     assert list(home.beta.line()) == ["1"]
 
 
-def test_a_queue_is_asked_when_its_node_is_back_and_seldom_otherwise(home, monkeypatch):
+def test_remote_queue_is_contacted_once_each_time_its_node_comes_back(home, monkeypatch):
     node, logins = {"name": "alpha", "state": "dead"}, []
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "beta"}, call=lambda *_: {"node": node})
     monkeypatch.setattr(dependencies, "JobClient", lambda *_: contextlib.nullcontext(agent))
@@ -120,7 +120,7 @@ class EarlierQueue:
         return {"id": 7}
 
 
-def test_each_field_that_an_earlier_queue_would_drop_is_refused_or_warned_of(spec):
+def test_job_options_unknown_to_an_older_queue_cause_a_refusal_or_a_warning(spec):
     of_0_3 = {"spec", "is_array", "max_running", "retries", "retries_failures", "after", "after_any", "log"}
     of_0_3 |= {"error_log", "task_variables", "script", "script_at"}
     refused = {"tie": b"/tie", "needs_elsewhere": [{}]}

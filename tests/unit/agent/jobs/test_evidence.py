@@ -35,14 +35,14 @@ def miss(queue, absence, seconds=0, every=60):
     [(CUT_OFF, 60), (None, 60), (SILENT, DAY)],
     ids=["this node hears nobody", "only ssh fails", "the queue did not run"],
 )
-def test_days_without_news_prove_nothing(queue, absence, every):
+def test_task_stays_unknown_for_days_if_its_node_is_not_confirmed_to_be_down(queue, absence, every):
     queue.submit(retries=1)
     queue.start()
     miss(queue, absence, 2 * DAY, every)
     assert (queue.states(), queue.line()) == (["unknown"], {})
 
 
-def test_a_whole_day_of_silence_loses_the_task(queue):
+def test_task_is_marked_lost_after_its_node_is_silent_for_a_full_day(queue):
     queue.submit()
     queue.start()
     miss(queue, SILENT, DAY // 2)
@@ -54,7 +54,7 @@ def test_a_whole_day_of_silence_loses_the_task(queue):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(queue, restarts):
+def test_old_attempt_is_stopped_when_its_forgotten_node_returns(queue, restarts):
     queue.submit(retries=1)
     old = queue.start()
     miss(queue, FORGOTTEN)
@@ -72,7 +72,7 @@ def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(queue, resta
     assert queue.tasks("state", "node", "attempt") == [("done", "b", 2)]
 
 
-def test_a_forgotten_node_is_looked_for_only_while_its_job_is_kept(queue):
+def test_attempt_on_a_forgotten_node_is_dropped_when_its_job_record_expires(queue):
     queue.submit()
     queue.start()
     miss(queue, FORGOTTEN)
@@ -81,7 +81,7 @@ def test_a_forgotten_node_is_looked_for_only_while_its_job_is_kept(queue):
     assert queue.store.load_attempts() == []
 
 
-def test_the_other_copies_end_before_a_task_with_a_forgotten_node_runs_again(queue):
+def test_task_with_a_copy_on_a_forgotten_node_is_retried_only_after_its_other_copies_stop(queue):
     queue.submit(retries=1)
     second = queue.prepare("a", "b")
     for key in (second[:-1] + "0", second):
@@ -93,7 +93,7 @@ def test_the_other_copies_end_before_a_task_with_a_forgotten_node_runs_again(que
     assert (list(queue.line()), queue.store.load_attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
 
 
-def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
+def test_task_result_is_fetched_from_a_node_that_returned_with_a_new_id(queue):
     queue.submit()
     key = queue.start()
     miss(queue, SILENT.replace(successor_id="new"))
@@ -103,7 +103,7 @@ def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
 
 
 @pytest.mark.parametrize(("seconds", "wanted"), [(5, {"a"}), (60, set())])
-def test_a_link_that_breaks_just_after_the_last_result_is_opened_again_to_remove_its_file(queue, seconds, wanted):
+def test_link_lost_just_after_the_last_result_is_reopened_to_delete_the_status_file(queue, seconds, wanted):
     queue.submit()
     queue.end(queue.start(), 0)
     queue.wait(seconds)
@@ -113,7 +113,7 @@ def test_a_link_that_breaks_just_after_the_last_result_is_opened_again_to_remove
     assert queue.links.wanted == wanted
 
 
-def test_the_files_that_a_machine_has_left_under_its_earlier_id_are_asked_for(queue):
+def test_queue_asks_a_node_with_a_new_id_for_job_files_left_under_its_old_id(queue):
     queue.submit()
     queue.prepare()
     miss(queue, SILENT.replace(successor_id="new"))
@@ -121,21 +121,21 @@ def test_the_files_that_a_machine_has_left_under_its_earlier_id_are_asked_for(qu
 
 
 @pytest.mark.parametrize("key", ["unknown.0", "no-rank"])
-def test_a_copy_of_which_the_queue_knows_nothing_is_ended_and_forgotten(queue, key):
+def test_running_job_unknown_to_the_queue_is_stopped_and_its_status_file_removed(queue, key):
     queue.hear(key, started=CopyStarted(at=1.0))
     queue.end(key, 143)
     assert queue.links.sent == [EndKeeper(key=key), ForgetCopy(key=key)]
 
 
 @pytest.mark.parametrize(("end", "expected"), [({"cause": LOST}, "waiting"), ({"wall_ms": 5}, "failed")])
-def test_requeues_are_for_a_lost_task_alone(queue, end, expected):
+def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, end, expected):
     queue.submit(requeues=1)
     queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=CopyEnded(code=75, **end))
     assert queue.states() == [expected]
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_no_doubt_ends_a_copy_that_was_ordered_to_start_and_no_event_changes_an_outcome(seed):
+def test_random_events_never_abort_a_started_copy_or_change_a_final_result(seed):
     chance, started = random.Random(seed), CopyStarted(at=1.0)
     news = [{"started": started}, {"ended": CopyEnded(code=0)}]
     news += [{"started": started, "ended": CopyEnded(code=code, wall_ms=1)} for code in (0, 0, 3)]
@@ -158,13 +158,13 @@ def test_no_doubt_ends_a_copy_that_was_ordered_to_start_and_no_event_changes_an_
             )
 
 
-def test_an_attempt_that_was_stored_while_it_got_ready_may_have_started(queue):
+def test_attempt_is_stored_as_possibly_started_while_it_is_being_prepared(queue):
     queue.submit()
     queue.prepare()
     assert queue.store.load_attempts()[0].stages == [ORDERED]
 
 
-def test_processes_that_any_copy_left_behind_are_in_the_reason():
+def test_task_reason_warns_of_leftover_processes_from_any_copy():
     attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="ab", nodes="ab", stages=[ORDERED] * 2, logs=[b""] * 2)
     for rank in (0, 1):
         end = CopyEnded(code=0, wall_ms=1, left_processes=rank == 0)
@@ -174,7 +174,7 @@ def test_processes_that_any_copy_left_behind_are_in_the_reason():
     assert (attempt.task_state, attempt.explain_state(JobTerms())) == ("done", LEFTOVER_PROCESSES_WARNING)
 
 
-def test_a_failed_job_is_told_of_both_overruns_and_a_done_job_only_of_the_gpu():
+def test_gpu_memory_overuse_is_always_reported_but_ram_overuse_only_on_failure():
     def reason(code):
         attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="a", nodes="a", stages=[ORDERED], logs=[b""])
         end = CopyEnded(code=code, wall_ms=1, peak_gpu_mb=20, memory_warning="raise --memory")

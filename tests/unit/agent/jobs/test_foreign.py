@@ -33,7 +33,9 @@ FOREIGN = exit_report_for_error(Refused("train is not built for board")).replace
         ("/usr/bin/env", "", False),
     ],
 )
-def test_a_program_or_its_interpreter_is_foreign(spec, grant, tmp_path, command, line, is_foreign):
+def test_program_or_interpreter_built_for_another_architecture_is_detected(
+    spec, grant, tmp_path, command, line, is_foreign
+):
     native = Path("/bin/sh").read_bytes()
     for name, content in {"vax": native[:18] + bytes([75, 0]) + native[20:], "script": line.encode()}.items():
         (tmp_path / name).write_bytes(content)
@@ -62,7 +64,7 @@ def refuse_on(queue, node):
     queue.hear(key, node, ended=FOREIGN)
 
 
-def test_only_the_job_with_the_foreign_program_avoids_the_node(queue):
+def test_only_the_job_with_a_wrong_architecture_program_avoids_the_node(queue):
     queue.submit()
     queue.submit()
     refuse_on(queue, "board")
@@ -72,7 +74,7 @@ def test_only_the_job_with_the_foreign_program_avoids_the_node(queue):
 
 
 @pytest.mark.parametrize("other", [FOREIGN, exit_report_for_error(Refused("no directory"))])
-def test_a_program_that_no_node_can_run_starts_for_its_exit_code(queue, other):
+def test_program_that_no_node_can_run_is_started_anyway_to_get_an_exit_code(queue, other):
     queue.submit()
     refuse_on(queue, "board")
     queue.hear(queue.prepare("box"), "box", ended=other)
@@ -90,7 +92,7 @@ def test_a_job_waits_for_an_untried_node_whose_link_is_down(queue):
     assert queue.avoided() == {"1": ["board", "box"]}
 
 
-def test_a_sweep_waits_while_the_node_that_has_run_it_is_away(queue):
+def test_array_keeps_avoiding_a_wrong_architecture_node_while_its_working_node_is_unavailable(queue):
     queue.submit(tasks=2)
     queue.end(queue.start("a"), 0)
     refuse_on(queue, "board")

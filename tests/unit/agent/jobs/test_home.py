@@ -36,7 +36,7 @@ def make_stale(directory):
     os.close(useless)
 
 
-def test_a_write_that_fails_is_not_stored_and_the_next_one_is(queue):
+def test_submit_on_a_stale_file_handle_fails_and_the_next_submit_is_stored(queue):
     queue.submit(3)
     make_stale(queue.directory)
     with pytest.raises(StoreUnwritable):
@@ -46,7 +46,7 @@ def test_a_write_that_fails_is_not_stored_and_the_next_one_is(queue):
     assert queue.states() == ["waiting"] * 4
 
 
-def test_a_read_waits_until_the_home_is_back(queue):
+def test_store_read_is_retried_until_a_stale_home_directory_recovers(queue):
     queue.submit(3)
     problems = []
 
@@ -62,7 +62,7 @@ def test_a_read_waits_until_the_home_is_back(queue):
     assert ["Stale" in problem for problem in problems] == [False, True, True]
 
 
-def test_a_commit_that_reports_an_error_but_is_stored_counts(queue, monkeypatch):
+def test_submit_succeeds_if_the_commit_reports_an_io_error_but_was_stored(queue, monkeypatch):
     class LosesTheReply(sqlite3.Connection):
         def __exit__(self, *error):
             super().__exit__(*error)
@@ -77,7 +77,7 @@ def test_a_commit_that_reports_an_error_but_is_stored_counts(queue, monkeypatch)
     assert (queue.submit(), queue.submit()) == (1, 2)
 
 
-def test_a_queue_does_not_go_on_with_a_store_that_another_has_written(queue, spec):
+def test_reopening_a_store_that_another_queue_has_written_raises_an_error(queue, spec):
     def other_queue(_problem):
         queue.store.close()
         with contextlib.closing(JobStore(queue.directory)) as other:
@@ -104,7 +104,7 @@ def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failur
     assert (queue.states(), list(Path(queue.directory).glob("*damaged*"))) == (["waiting"], [])
 
 
-def test_a_lock_counts_only_at_its_path_and_a_home_that_is_away_is_not_a_moved_store(tmp_path):
+def test_queue_lock_check_distinguishes_an_unmounted_home_from_a_moved_store(tmp_path):
     directory = tmp_path / "home/jobs/node"
     directory.mkdir(parents=True)
     (directory / files.STORE_FILE).touch()
@@ -125,7 +125,7 @@ def test_a_lock_counts_only_at_its_path_and_a_home_that_is_away_is_not_a_moved_s
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_home_that_holds_no_socket_leads_to_one_elsewhere(tmp_path, monkeypatch, has_links):
+def test_queue_listens_in_a_temporary_directory_if_the_home_cannot_hold_sockets(tmp_path, monkeypatch, has_links):
     def refuse(*_args):
         raise OSError(errno.EPERM, "Operation not permitted")
 
@@ -177,7 +177,7 @@ def test_a_new_id_is_above_those_of_a_running_queue_of_an_earlier_release(tmp_pa
     assert numbers.allocate(0, excluded=8) == 9
 
 
-def test_the_files_of_old_ids_go_but_their_numbers_never_return(tmp_path):
+def test_old_job_id_files_are_deleted_but_their_numbers_are_never_reused(tmp_path):
     for number in range(1, 6):
         assert JobIdAllocator(str(tmp_path / "a")).allocate(0) == number
         os.utime(tmp_path / "ids" / str(number), (0, 2 * DAY * number))

@@ -76,19 +76,19 @@ def run(spec, grant, monkeypatch):
 
 
 @pytest.mark.parametrize("fault", [NO_LOGIN, NO_DIRECTORY, FOREIGN])
-def test_the_next_node_gets_the_job(run, fault):
+def test_job_starts_on_the_next_node_if_the_first_node_cannot_run_it(run, fault):
     cluster = run(0, a=[fault], b=[])
     assert (cluster.started, cluster.told) == (["b"], [fault.error_message])
 
 
-def test_a_waiter_tries_its_only_node_again_with_longer_pauses_and_keeps_its_age(run):
+def test_waiting_job_retries_its_only_node_with_backoff_and_keeps_its_waiting_time(run):
     cluster = run(3600, a=[NO_LOGIN] * 3)
     assert (cluster.started, cluster.told, cluster.now) == (["a"], ["no login"], 2 + 4 + 8)
     assert cluster.requests[-1]["waited_s"] == 14
 
 
 @pytest.mark.parametrize("wait", [0, 5])
-def test_without_time_left_the_skipped_nodes_are_named(run, wait):
+def test_error_after_the_wait_timeout_names_the_skipped_nodes(run, wait):
     with pytest.raises(NoMatch, match="skipped: a"):
         run(wait, a=[NO_LOGIN] * 9)
 
@@ -99,11 +99,11 @@ def test_a_job_fails_only_if_every_node_lacks_its_directory(run):
     assert run(3600, a=[NO_DIRECTORY] * 9, b=[NO_LOGIN]).started == ["b"]
 
 
-def test_no_copy_starts_in_a_try_in_which_another_cannot(run):
+def test_gang_job_starts_no_copy_until_all_its_nodes_can_start(run):
     assert run(0, copies=2, a=[], b=[NO_LOGIN], c=[]).started == ["a", "c"]
 
 
 @pytest.mark.parametrize("wait", [0, 3600])
-def test_a_program_that_no_node_can_run_starts_at_once_for_its_exit_code(run, wait):
+def test_program_that_no_node_can_run_is_started_without_waiting_to_get_an_exit_code(run, wait):
     cluster = run(wait, a=[NO_DIRECTORY] * 9, b=[FOREIGN] * 9)
     assert (cluster.started, cluster.now) == (["b"], 0)

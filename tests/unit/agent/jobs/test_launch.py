@@ -53,7 +53,7 @@ def test_a_claim_sets_only_the_variables_of_devices():
     assert spec.build_launch([claim], 0, "secret").assigned == expected | {b"APPTAINERENV_CUDA_VISIBLE_DEVICES": b""}
 
 
-def test_the_callers_variables_go_along_but_not_those_of_the_login():
+def test_job_inherits_the_callers_environment_except_login_specific_variables():
     caller = {b"PATH": b"/venv:/bin", b"HOME": b"/a", b"SSH_AUTH_SOCK": b"/s", b"LR": b"3"}
     login = {b"PATH": b"/bin:/opt", b"HOME": b"/b"}
     assert merge_variables(login, without_login_variables(caller)) == {

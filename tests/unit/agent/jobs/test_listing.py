@@ -9,7 +9,7 @@ from shoal.agent.jobs.queue.multi_node.store_snapshot import StoreSnapshot
 
 
 @pytest.mark.parametrize(("has_pages", "sizes"), [(True, [3, 3, 1]), (True, [3, 0]), (False, [7])])
-def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatch, has_pages, sizes):
+def test_listing_all_jobs_uses_pages_or_a_single_response_from_an_older_queue(queue, monkeypatch, has_pages, sizes):
     def call(request):
         pages.append(
             StoreSnapshot(queue.directory).try_answer(request if has_pages else request.replace(after=None), "")

@@ -16,7 +16,9 @@ from shoal.agent.jobs.model.spec import JobTerms
 @pytest.mark.parametrize(
     ("number", "expected"), [(errno.ESTALE, TryAgain), (errno.EIO, TryAgain), (errno.ENOENT, Refused)]
 )
-def test_a_file_server_that_is_away_is_no_missing_directory(spec, grant, monkeypatch, call, number, expected):
+def test_file_server_error_is_retryable_but_a_missing_directory_is_refused(
+    spec, grant, monkeypatch, call, number, expected
+):
     def fail(*_path, **_how):
         raise OSError(number, os.strerror(number))
 
@@ -30,7 +32,7 @@ def test_a_file_server_that_is_away_is_no_missing_directory(spec, grant, monkeyp
 
 
 @pytest.mark.parametrize("has_policy", [True, False])
-def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_policy(monkeypatch, has_policy):
+def test_systemd_scope_sets_oom_policy_only_where_systemd_supports_it(monkeypatch, has_policy):
     made = []
 
     def systemd(*words):
@@ -52,7 +54,7 @@ def test_the_interface_of_an_address_is_found(host, expected):
     assert run_environment._interface_with_address(host) == expected
 
 
-def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(monkeypatch):
+def test_move_out_of_the_login_session_is_retried_until_all_processes_have_moved(monkeypatch):
     cgroups, moves = dict.fromkeys((os.getpid(), 1), b"0::/user.slice/session-3.scope"), []
 
     def move_only_the_first(pids):

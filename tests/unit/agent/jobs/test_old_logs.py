@@ -32,7 +32,7 @@ def left(folder, order, *old_files):
     return {path.name for path in folder.iterdir()}
 
 
-def test_each_task_counts_from_its_end_and_not_from_its_last_output(queue, folder):
+def test_log_retention_counts_from_task_end_instead_of_last_output(queue, folder):
     queue.submit(4)
     early, late, _, retried = (queue.start() for _ in range(4))
     queue.end(early, 0)
@@ -48,39 +48,39 @@ def test_each_task_counts_from_its_end_and_not_from_its_last_output(queue, folde
         )
 
 
-def test_a_job_from_a_wrong_clock_keeps_only_its_own_log(queue, folder):
+def test_job_with_a_future_end_time_does_not_block_cleanup_of_other_logs(queue, folder):
     for queue.now in (900 * DAY, DAY):
         queue.store.end_waiting_tasks(JobId(job=queue.submit()), "cancelled", "", queue.now)
     assert left(folder, queue.store.log_cleanup_request(40 * DAY), "1.log", "2.log") == {"1.log"}
 
 
-def test_other_files_stay(folder):
+def test_log_cleanup_keeps_unrelated_files_symlinks_and_recent_logs(folder):
     others = {"train.log", "1.log.gz", "2.log", "2.log.keep", "machine", "runner.lock", "a.0.copy", "a.0.script"}
     (folder / "3.log").symlink_to("train.log")
     (folder / "4.log").write_text("just written")
     assert left(folder, ALL_OVER, "1.log", "b.0.script", *others) == {"3.log", "4.log", *others}
 
 
-def test_a_task_that_was_given_up_keeps_its_log_while_it_runs(folder):
+def test_log_cleanup_keeps_the_log_of_an_abandoned_task_that_still_runs(folder):
     with contextlib.closing(CopyStatusFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))):
         assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
     assert left(folder, ALL_OVER) == {"a.0.copy"}
 
 
-def test_a_retry_that_begins_after_the_order_keeps_its_log(folder):
+def test_log_cleanup_keeps_the_log_of_a_retry_that_began_after_the_cleanup_request(folder):
     left(folder, ALL_OVER.replace(kept_tasks=["1"]), "1.log")
     with contextlib.closing(CopyStatusFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))) as file:
         os.close(file._open_log(file.status.log))
         assert "1.log" in left(folder, ALL_OVER)
 
 
-def test_nothing_goes_while_a_copy_file_cannot_be_read(folder, monkeypatch):
+def test_log_cleanup_keeps_logs_while_a_job_status_file_is_unreadable(folder, monkeypatch):
     monkeypatch.setattr(old_logs, "read_copy_status", lambda *_: os.read(-1, 1))
     assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
 
 
 @pytest.mark.parametrize("released", RELEASED, ids=lambda path: path.parent.name)
-def test_a_departed_node_of_an_earlier_release_loses_only_the_logs_of_old_tasks(released, tmp_path, monkeypatch):
+def test_cleanup_of_a_departed_nodes_old_format_store_deletes_only_expired_task_logs(released, tmp_path, monkeypatch):
     def files_after(days):
         monkeypatch.setattr(time, "time", lambda: last_end + days * DAY)
         remove_old_logs_in_home(str(node.with_name("here")), "own", ALL_OVER)

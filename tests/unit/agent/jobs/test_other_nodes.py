@@ -21,7 +21,7 @@ from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
 from shoal.agent.jobs.queue.remote_process import RemoteProcess
 
 
-def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
+def test_admin_cancel_of_an_unreachable_own_job_does_not_fall_back_to_another_users_job(queue, monkeypatch):
     def refuse(_self):
         raise Unreachable("ssh ended with 255")
 
@@ -37,7 +37,7 @@ def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach
     assert control._cancel_job_or_claim(None, queues, "2@alpha", None) == "another user's 2@alpha"
 
 
-def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_ended(spec):
+def test_extend_raises_try_again_for_a_task_whose_node_is_not_in_the_cluster(spec):
     def call(_name, args):
         raise NoMatch(f"there is no claim {args['claim_id']!r}")
 
@@ -58,7 +58,7 @@ def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_end
 
 
 @pytest.mark.parametrize("here", ["new-id", "beta"])
-def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(queue, here, monkeypatch):
+def test_running_job_finds_its_queue_after_the_queues_node_got_a_new_id(queue, here, monkeypatch):
     queue.submit()
     claim = {"claim_id": queue.line()["1"].args["claim_id"], "job": "1", "holder": "new-id", "holder_name": "alpha"}
     answers = {"claims": {"claims": [claim]}, "show": {"node": {"node_id": "new-id", "name": "alpha"}}}
@@ -71,7 +71,7 @@ def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(q
     assert queues.queue_of_job(JobId(job=1)) is earlier
 
 
-def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tmp_path):
+def test_queues_of_a_node_name_are_listed_with_the_current_node_id_first(tmp_path):
     shown = {"node": {"node_id": "new-id", "name": "alpha"}}
     queues = QueueFinder(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: shown))
     names = {"old-id": "alpha", "new-id": "alpha", "other-id": "beta"}
@@ -81,7 +81,7 @@ def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tm
     assert [queue.store.directory_name for queue in queues.all_queues_of_node("alpha")] == ["new-id", "old-id"]
 
 
-def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
+def test_job_id_lookup_from_inside_a_job_whose_claim_ended_raises_a_usage_error(queue, monkeypatch):
     queue.submit()
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
     monkeypatch.setattr(state_dirs, "node_directory", lambda _: queue.directory)
@@ -95,7 +95,7 @@ def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(que
     assert queues.queue_of_job(JobId(job=1)) is queues.local_queue
 
 
-def test_the_queue_of_a_node_that_falls_silent_is_given_up(monkeypatch):
+def test_call_to_an_unresponsive_remote_queue_times_out_as_unreachable(monkeypatch):
     def log_in(self, *_how):
         self.write_fd, self.messages = os.open(os.devnull, os.O_WRONLY), iter(answers.get, None)
 
@@ -117,7 +117,7 @@ def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_p
     assert queues.node_suffix_for_job_id(queue, 1) == "@01234567"
 
 
-def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spec, monkeypatch):
+def test_after_a_queue_takeover_tasks_and_ssh_use_the_new_hosts_login_variables(queue, spec, monkeypatch):
     old = {b"TMPDIR": b"/old", b"DISPLAY": b":0", b"SSH_AUTH_SOCK": b"/old/keys", b"SEED": b"1"}
     queue.store.add_job(BatchJob(spec=spec.replace(variables=old)), [0], "token", queue.now)
     login = {b"TMPDIR": b"/new", b"SEED": b"2", b"OF_THE_SHELL": b"x"}

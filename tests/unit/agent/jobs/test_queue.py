@@ -16,7 +16,7 @@ FIRST = JobId(job=1)
 DAY = 86400
 
 
-def test_equal_jobs_share_one_request_which_names_the_next_task_and_their_number(queue):
+def test_identical_jobs_share_one_claim_request_with_the_next_task_id_and_task_count(queue):
     queue.submit(3)
     queue.submit(2, max_running=1)
     assert [(each.args["job"], each.args["tasks"]) for each in queue.waiters if not each.is_closed] == [("1_0", 4)]
@@ -48,7 +48,7 @@ def test_the_wrong_clock_of_a_node_neither_dates_its_task_nor_removes_the_job(qu
     assert queue.tasks("state", "started_at", "ended_at") == [("done", began, began + 60)]
 
 
-def test_a_start_that_is_heard_late_keeps_its_time(queue):
+def test_late_start_report_keeps_the_original_start_time(queue):
     queue.submit()
     queue.hear(key := queue.prepare(), ready=CopyReady())
     began = queue.now
@@ -57,7 +57,7 @@ def test_a_start_that_is_heard_late_keeps_its_time(queue):
     assert queue.tasks("started_at", "run_s") == [(began, DAY)]
 
 
-def test_a_cancelled_attempt_is_never_ordered_to_start(queue):
+def test_attempt_cancelled_during_preparation_is_never_started(queue):
     queue.submit()
     key = queue.prepare()
     queue.dispatcher.cancel(FIRST)
@@ -65,7 +65,7 @@ def test_a_cancelled_attempt_is_never_ordered_to_start(queue):
     assert [each for each in queue.links.sent if isinstance(each, StartKeeper | EndKeeper)] == [EndKeeper(key=key)]
 
 
-def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor_the_place(queue):
+def test_link_loss_before_the_start_keeps_the_attempt_count_and_queue_position(queue):
     queue.submit()
     key = queue.prepare()
     queue.dispatcher.handle_link_ended("a")
@@ -78,7 +78,7 @@ def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor
 
 
 @pytest.mark.parametrize(("has_begun", "expected"), [(True, ("done", 1)), (False, ("waiting", 0))])
-def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_begun, expected):
+def test_after_a_queue_crash_a_task_is_unknown_until_its_node_reports_whether_it_started(queue, has_begun, expected):
     queue.submit(retries=5)
     queue.hear(key := queue.prepare(), ready=CopyReady())
     queue.restart()
@@ -97,7 +97,7 @@ def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_be
     assert (queue.tasks("state", "attempt"), queue.links.sent[-1]) == ([expected], ForgetCopy(key=key))
 
 
-def test_the_late_end_of_a_cancelled_unknown_task_does_not_touch_its_next_attempt(queue):
+def test_late_exit_of_a_cancelled_attempt_does_not_affect_the_next_attempt(queue):
     queue.submit()
     old = queue.start()
     queue.links.down["a"] = "silent"
@@ -125,7 +125,7 @@ def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_the_peak_memory_of_an_earlier_run_holds_a_sweep_up_only_for_minutes(queue, is_refused):
+def test_recorded_peak_memory_is_ignored_after_blocking_an_array_for_minutes(queue, is_refused):
     queue.submit(3, name="sweep")
     queue.end(queue.start(), 137)
     queue.now += 60
@@ -140,7 +140,7 @@ def test_the_peak_memory_of_an_earlier_run_holds_a_sweep_up_only_for_minutes(que
     assert [each.args.get("policy") for each in queue.waiters[-2:]] == [{"without": ["empirical_peak"]}] * 2
 
 
-def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_end(queue):
+def test_failed_job_cancels_its_dependency_chain_but_releases_an_after_any_job(queue):
     queue.submit()
     for how in ({"after": ["1"]}, {"after": ["2"]}, {"after_any": ["3"]}):
         queue.submit(**how)
@@ -151,7 +151,7 @@ def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_en
     assert [queue.store.retry_tasks(JobId(job=job)) for job in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(queue):
+def test_result_that_cannot_be_written_is_acknowledged_only_after_it_is_stored(queue):
     queue.submit()
     key = queue.start()
     queue.store._database.execute("PRAGMA query_only = ON")
@@ -164,7 +164,7 @@ def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(qu
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
 
-def test_a_start_that_was_given_up_while_the_disk_was_full_is_not_made_after_all(queue):
+def test_start_aborted_while_the_store_is_unwritable_is_not_sent_after_recovery(queue):
     queue.submit()
     key = queue.prepare()
     queue.store._database.execute("PRAGMA query_only = ON")

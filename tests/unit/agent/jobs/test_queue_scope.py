@@ -53,7 +53,7 @@ def machine(monkeypatch, tmp_path):
     return machine
 
 
-def test_by_default_the_queue_stays_in_the_service_and_no_tool_runs(machine, monkeypatch):
+def test_queue_starts_without_a_systemd_scope_by_default(machine, monkeypatch):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
     assert (
         systemd_scope.systemd_scope_command_prefix(),
@@ -70,7 +70,7 @@ def test_on_request_the_queue_starts_in_a_scope(machine, mounts_of_init):
     )
 
 
-def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypatch):
+def test_invalid_queue_scope_variable_is_rejected_with_the_allowed_value(machine, monkeypatch):
     monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "1")
     with pytest.raises(UsageError, match="SHOAL_QUEUE_SCOPE: expected 'user', got '1'"):
         systemd_scope.systemd_scope_command_prefix()
@@ -101,14 +101,14 @@ def test_without_systemd_the_warning_does_not_advise_lingering(machine, tmp_path
 
 
 @pytest.mark.parametrize("cgroup", [HUB, SESSION, f"{OF_USER}/code.service"])
-def test_a_queue_that_runs_elsewhere_is_reported_with_its_unit(machine, cgroup):
+def test_queue_already_running_outside_a_user_scope_gives_a_warning_with_its_unit(machine, cgroup):
     machine.queue_cgroup = cgroup
     (warning,) = systemd_scope.ineffective_systemd_scope_warnings("node")
     assert f"already runs in {cgroup.split('/')[-1].strip()}," in warning
 
 
 @pytest.mark.parametrize("unit", ["run-r1.scope", "shoal-queue.service"])
-def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit):
+def test_queue_in_its_own_systemd_unit_gives_no_warning_even_in_a_sandbox(machine, unit):
     machine.queue_cgroup = f"{OF_USER}/{unit}"
     machine.mounts = PRIVATE_MOUNTS
     assert systemd_scope.ineffective_systemd_scope_warnings("node") == []
@@ -129,7 +129,7 @@ def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit)
         ({"mounts": PRIVATE_MOUNTS}, "over ssh"),
     ],
 )
-def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monkeypatch, situation, remedy):
+def test_hint_for_a_queue_inside_a_systemd_service_names_the_service_and_a_fix(machine, monkeypatch, situation, remedy):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
     vars(machine).update(situation)
     (hint,) = systemd_scope.hints_if_queue_runs_in_systemd_service("node")
@@ -138,6 +138,6 @@ def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monke
 
 
 @pytest.mark.parametrize("cgroup", ["", "0::/\n", SESSION, "0::/system.slice/cron.service", f"{OF_USER}/run-r1.scope"])
-def test_a_queue_that_stops_with_no_service_causes_no_hint(machine, cgroup):
+def test_no_hint_is_given_if_no_service_stop_would_kill_the_queue(machine, cgroup):
     machine.queue_cgroup = cgroup
     assert systemd_scope.hints_if_queue_runs_in_systemd_service("node") == []

@@ -53,7 +53,7 @@ def denied(fresh, clock):
         "Connection closed by 10.0.0.2 port 22",
     ],
 )
-def test_each_kind_of_refusal_backs_off_to_the_long_pause(fresh, clock, reason):
+def test_each_kind_of_ssh_refusal_backs_off_to_ten_minutes_between_logins(fresh, clock, reason):
     assert logins(fresh, clock, reason, 1600) == [0, 5, 45, 345, 945, 1545]
 
 
@@ -69,7 +69,7 @@ def test_a_node_that_is_down_is_tried_often(fresh, clock):
     ]
 
 
-def test_a_command_tries_a_refused_key_at_once_but_a_loop_of_commands_does_not(denied, clock):
+def test_user_command_retries_a_refused_ssh_key_at_once_but_repeated_commands_are_throttled(denied, clock):
     assert logins(denied, clock, DENIED, 200, max_backoff_s=0.0) == [400, 520]
 
 
@@ -98,7 +98,7 @@ def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_pat
         ("alpha is not in the cluster", False),
     ],
 )
-def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames_ssh):
+def test_ssh_setup_hint_is_given_for_a_denied_login_but_not_for_a_down_node(monkeypatch, problem, blames_ssh):
     monkeypatch.setattr(submitting, "_candidate_nodes", lambda *_: {"a": "alpha"})
     queue = SimpleNamespace(warnings=list, call=lambda _: {"open": 0, "problems": [problem], "warnings": []})
     told = submitting.open_runner_links(None, queue, {})
@@ -136,7 +136,7 @@ def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
 
 
 @pytest.mark.parametrize("outcome", [runner_links.LinkEnded(reason=DENIED), runner_links.RunnerOpened(release="0.4.0")])
-def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outcome):
+def test_old_runner_gets_the_jobs_it_supports_if_its_upgrade_fails(clock, outcome):
     node = OldRunner()
     node.gets()
     node.end_login(outcome)
@@ -144,17 +144,17 @@ def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outc
 
 
 @pytest.mark.parametrize("agent", ["0.5.0", "0.6.0"])  # an agent may ask for a runner that is older than itself
-def test_a_runner_that_was_older_than_its_agent_at_the_login_gets_the_first_job_at_once(clock, agent):
+def test_runner_already_older_than_its_agent_at_login_gets_jobs_without_a_new_login(clock, agent):
     node = OldRunner(agent_at_login=agent)
     assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
-def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
+def test_old_runner_is_not_replaced_needlessly_if_logout_would_kill_its_jobs(clock):
     node = OldRunner(warning="systemd ends your processes at logout")
     assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
-def test_a_node_that_was_absent_is_tried_again_before_a_command_is_told_so(fresh):
+def test_login_to_a_previously_absent_node_is_retried_before_the_error_is_reported(fresh):
     absent = runner_links.LinkEnded(reason="alpha is not in the cluster", is_unknown=True)
     fresh.ensure_link("a", "alpha")
     fresh.handle_session_message(fresh._nodes["a"].opening, absent)
@@ -170,7 +170,7 @@ def test_a_node_that_was_absent_is_tried_again_before_a_command_is_told_so(fresh
 
 
 @pytest.mark.parametrize("insists", [False, True])
-def test_a_person_who_has_mended_ssh_gets_a_new_login_and_not_the_old_failure(denied, clock, insists):
+def test_insisting_request_starts_a_new_ssh_login_instead_of_returning_the_cached_failure(denied, clock, insists):
     logins(denied, clock, DENIED, 1, max_backoff_s=0.0)  # the earlier supervisor has used up the one try of commands
     answers = QueueRequestHandler(None, None, denied, None, None)
     call = PendingRequest(OpenLinks(nodes={"a": "alpha"}, insists=insists), None)

@@ -20,7 +20,7 @@ def start_lock(monkeypatch):
     start_lock.release()
 
 
-def test_the_note_follows_each_new_request_of_a_job(queue, start_lock):
+def test_lock_file_is_updated_with_the_claim_id_of_each_new_request(queue, start_lock):
     queue.submit(tie=start_lock.create_lock_file(queue.directory))
     first = queue.line()["1"].args["claim_id"]
     assert start_lock.job_claims() == {first: ""}
@@ -30,7 +30,9 @@ def test_the_note_follows_each_new_request_of_a_job(queue, start_lock):
 
 
 @pytest.mark.parametrize(("tasks", "copies", "names"), [(1, 1, ["web"]), (2, 1, []), (1, 2, [])])
-def test_only_a_job_with_one_claim_gets_a_note(queue, spec, start_lock, tasks, copies, names):
+def test_claim_id_is_written_to_the_lock_file_only_for_a_single_claim_job(
+    queue, spec, start_lock, tasks, copies, names
+):
     spec = spec.replace(request={"copies": copies}, terms=spec.terms.replace(publish="web"))
     queue.store.add_job(
         BatchJob(spec=spec, is_array=tasks > 1, tie=start_lock.create_lock_file(queue.directory)),
@@ -42,7 +44,7 @@ def test_only_a_job_with_one_claim_gets_a_note(queue, spec, start_lock, tasks, c
     assert (len(queue.line()), list(start_lock.job_claims().values())) == (1, names)
 
 
-def test_a_released_lock_keeps_its_last_note_and_no_file(start_lock, tmp_path):
+def test_released_lock_remembers_its_last_claim_id_and_deletes_its_file(start_lock, tmp_path):
     path = start_lock.create_lock_file(str(tmp_path))
     write_claim_id_to_lock_file(path, "the-first", "web")
     write_claim_id_to_lock_file(path, "second", "web")
@@ -59,7 +61,7 @@ def test_a_released_lock_leaves_no_descriptor_open(start_lock, tmp_path):
     assert psutil.Process().num_fds() <= before
 
 
-def test_reading_the_note_keeps_the_lock(start_lock, tmp_path):
+def test_reading_claim_ids_from_the_lock_file_does_not_release_the_lock(start_lock, tmp_path):
     path = start_lock.create_lock_file(str(tmp_path))
     assert start_lock.job_claims() == {}
     program = f"from shoal.agent.jobs.queue.process import start_lock as m; print(m.is_lock_file_released({path!r}))"

@@ -35,7 +35,7 @@ def answer_within(client, seconds):
     return next(events.read_messages(client.fileno()))
 
 
-def test_an_unread_request_is_refused_and_not_carried_out_later(loop, client):
+def test_request_not_yet_handled_at_a_store_outage_is_refused_and_never_executed(loop, client):
     unread = loop._inbox.next_event()
     loop._outage = "the store is away"
     assert answer_within(client, 30).error == TryAgain("the store is away").to_wire()
@@ -44,7 +44,7 @@ def test_an_unread_request_is_refused_and_not_carried_out_later(loop, client):
     assert not loop._pending_requests
 
 
-def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
+def test_request_already_in_progress_at_a_store_outage_waits_for_its_result(loop, client):
     loop._handle_event(*loop._inbox.next_event())
     loop._outage = "the store is away"
     with pytest.raises(TimeoutError):

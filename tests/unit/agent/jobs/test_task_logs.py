@@ -39,14 +39,14 @@ def read(reader, **span):
     return b"".join(reader.unread_chunks(log(**span)))
 
 
-def test_an_earlier_release_gives_the_whole_file_and_then_what_is_new():
+def test_log_reader_returns_the_whole_file_and_then_only_appended_bytes():
     reader = LogReader(queue := Queue(b"one\ntwo\nthree\n"))
     assert read(reader) == b"one\ntwo\nthree\n"
     queue.content += b"four\n"
     assert (read(reader), read(reader)) == (b"four\n", b"")
 
 
-def test_parts_that_overlap_give_each_byte_once():
+def test_overlapping_log_ranges_return_each_byte_once():
     for seed in range(200):
         chance, content = random.Random(seed), bytes(range(60))
         reader, seen = LogReader(Queue(content)), set()
@@ -77,13 +77,13 @@ def test_the_tail_of_a_long_log_takes_few_requests():
 
 @pytest.mark.parametrize("end", [None, 8])
 @pytest.mark.parametrize("content", [b"x\n", b"new\n", b"a longer error\n"])
-def test_a_file_that_was_emptied_counts_whole(content, end):
+def test_log_overwritten_since_the_attempt_began_is_read_in_full(content, end):
     span = {"start": 4, "end": end, "mark": [0, 4, zlib.crc32(b"old\n")]}
     assert read(LogReader(Queue(b"old\nnew\n")), **span) == b"new\n"
     assert read(LogReader(Queue(content)), **span) == content
 
 
-def test_a_follower_begins_anew_in_a_file_that_was_emptied():
+def test_following_a_truncated_log_restarts_from_the_beginning():
     reader = LogReader(queue := Queue(b"one\ntwo\n"))
     reader.skip_to_tail(log(), 0)
     for queue.content in (b"short\n", b"now more than before\n"):

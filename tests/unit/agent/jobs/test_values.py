@@ -8,7 +8,7 @@ from shoal.agent.jobs.model.plain import JobMessage, message_from_map
 from shoal.agent.jobs.queue.batch import BatchJob, parse_array_indices, parse_job_id, validated_task_lines
 
 
-def test_a_message_of_another_release_is_read_as_far_as_it_is_known(spec, grant):
+def test_unknown_fields_and_message_kinds_from_another_release_are_tolerated(spec, grant):
     assert message_from_map({"kind": "ended", "code": 3, "joules": 9}) == CopyEnded(code=3)
     assert type(message_from_map({"kind": "later", "code": 3})) is JobMessage
     launch = spec.build_launch(grant("a")["claims"], 0, "secret")
@@ -18,7 +18,7 @@ def test_a_message_of_another_release_is_read_as_far_as_it_is_known(spec, grant)
         RelayRequest.from_map(order)
 
 
-def test_a_node_that_states_no_version_gets_only_the_fields_that_name_a_claim(spec, grant):
+def test_node_without_a_version_gets_only_the_identifying_fields_of_its_claim(spec, grant):
     old = grant("a")["claims"][0] | {"memory_mb": 512}
     new = old | {"launch": old["launch"] | {"version": "0.9.0"}}
     assert set(spec.build_launch([old], 0, "").claim) == {"claim_id", "node", "fence"}
@@ -50,22 +50,22 @@ def test_a_copy_with_several_gpus_leaves_the_local_rank_to_its_launcher(spec, gr
         ("1\N{EN DASH}2", [1, 2]),
     ],
 )
-def test_ranges_as_people_type_them(text, expected):
+def test_array_index_ranges_are_parsed_in_common_notations(text, expected):
     assert parse_array_indices(text) == expected
 
 
 @pytest.mark.parametrize("given", ["", "3-1", "1-", "-1", "1-9:0", "1-9%2", "a", "0-100000", [], [0.5], [-1]])
-def test_a_range_that_cannot_be_meant_is_refused(given):
+def test_malformed_or_oversized_array_range_is_rejected(given):
     with pytest.raises(UsageError):
         parse_array_indices(given)
 
 
 @pytest.mark.parametrize("text", ["17", "17_0", "17_3@alpha.lab"])
-def test_an_id_reads_as_it_is_written(text):
+def test_job_id_round_trips_through_parsing_and_formatting(text):
     assert str(parse_job_id(text)) == text
 
 
-def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
+def test_placeholders_are_expanded_only_in_arrays_and_never_inside_task_input(spec):
     batch = BatchJob(spec=spec.replace(arguments=[b"x", b"--a={}/{}", b"{{}}"]))
     assert batch.task_spec_and_variables(1, 0, None, 1)[0] == batch.spec
     job, named = batch.replace(is_array=True).task_spec_and_variables(1, 0, b"{{}} \\1", 1)
@@ -85,7 +85,7 @@ def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
         ("sh -c {{}}", False),
     ],
 )
-def test_a_line_must_not_become_code_of_a_shell(command, is_refused):
+def test_array_command_that_would_run_task_input_as_shell_code_is_rejected(command, is_refused):
     if is_refused:
         with pytest.raises(UsageError, match="as code"):
             validated_task_lines(["a"], command.encode().split(), "f")

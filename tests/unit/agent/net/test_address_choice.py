@@ -59,7 +59,7 @@ def test_a_bind_rule_that_matches_no_address_raises_a_temporary_error(rule, says
     assert caught.value.is_temporary
 
 
-def test_a_machine_without_any_address_says_so():
+def test_bind_error_says_none_when_no_interface_has_an_address():
     with pytest.raises(AddressUnusable, match="interfaces with an address: none"):
         choose_local_host(parse_bind_setting("eth0"), [])
 

@@ -45,7 +45,7 @@ def test_a_wildcard_bind_advertises_the_address_on_the_route_to_the_seeds(routes
     assert choose_advertised_address(None, (everything, 7931), [("seed.example", 1)])[0] == ("198.51.100.2", 7931)
 
 
-def test_a_self_assigned_address_comes_last_unless_the_seed_has_one(routes):
+def test_link_local_ipv4_address_is_advertised_last_unless_the_seed_is_link_local(routes):
     routes |= {"192.0.2.1": "169.254.7.7", "169.254.1.1": "169.254.7.7"}
     assert choose_advertised_address(None, ("0.0.0.0", 7931), [])[0] == ("169.254.7.7", 7931)
     routes["own"] = ["10.0.0.7"]

@@ -139,7 +139,7 @@ async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
     assert (driver.bound_address, driver.moves) == (("10.0.0.7", 7931), [("10.0.0.7", 7931)])
 
 
-def test_a_reload_corrects_only_the_bind_address_and_only_while_the_agent_has_none():
+def test_reload_changes_only_the_bind_address_and_only_while_the_agent_is_unbound():
     wrong, right = (GossipConfig(bind=parse_bind_setting(name)) for name in ("eht0", "eth0"))
     assert AddressWatcher(wrong, Driver(), NoRoute("::")).apply_settings_if_unbound(right) == right
     assert AddressWatcher(wrong, Driver(), found()).apply_settings_if_unbound(right) == wrong

@@ -124,7 +124,7 @@ async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
         assert await client.receive_some() == b""
 
 
-async def test_a_wrong_secret_gets_no_key_and_another_certificate_gets_no_secret(inviter):
+async def test_join_with_a_wrong_secret_or_certificate_fails_without_using_up_the_invitation(inviter):
     voucher = inviter.invitations.create_invitation(KEY, 60, 1)
     assert not await inviter.admits(attrs.evolve(voucher, secret=bytes(16)))
     with pytest.raises(Refused, match="does not match the token"):

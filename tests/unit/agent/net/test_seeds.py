@@ -42,7 +42,7 @@ def resolver():
     return use
 
 
-async def test_an_address_needs_no_lookup(resolver):
+async def test_seed_given_as_an_ip_address_needs_no_dns_lookup(resolver):
     resolver()
     found, failures = await resolve_seeds([("10.0.0.7", 7931), ("2001:db8::1", 7000)])
     assert (sorted(found), failures) == ([("10.0.0.7", 7931), ("2001:db8::1", 7000)], {})
@@ -77,7 +77,7 @@ async def test_a_resolver_that_hangs_delays_the_others_only_briefly(resolver, au
     assert trio.current_time() - started == LOOKUP_SECONDS
 
 
-async def test_a_name_is_looked_up_at_every_try(resolver):
+async def test_seed_host_name_is_resolved_again_on_every_attempt(resolver):
     """The name cannot be resolved, then has a wrong address, then the right one."""
     made = resolver(seed=socket.gaierror(-3, "Temporary failure in name resolution"))
     assert (await resolve_seeds([("seed", 7931)]))[0] == []

@@ -36,7 +36,7 @@ def heard(began_at):
     )  # fmt: skip
 
 
-def test_the_clock_goes_on_whatever_is_done_to_the_wall_clock():
+def test_agent_clock_advances_steadily_when_the_wall_clock_is_stepped():
     machine = Machine(wrong=YEARS)
     before = machine.clock.unix()
     machine.wait(5.0)
@@ -47,7 +47,7 @@ def test_the_clock_goes_on_whatever_is_done_to_the_wall_clock():
 
 @pytest.mark.parametrize("wrong", [-50 * YEARS / 10, -90.4, 0.0, 3.7, YEARS])
 @pytest.mark.parametrize("started", [0.0, 7.3, 86400.0])
-def test_a_stated_time_is_the_same_moment_here(wrong, started):
+def test_timestamp_from_a_node_with_a_skewed_clock_is_converted_to_local_time(wrong, started):
     """The other node started its vitals clock 12.3 s before the reading.
 
     This node's clock then showed 500, or 500 + 1e9 as Unix time.
@@ -61,12 +61,12 @@ def test_a_stated_time_is_the_same_moment_here(wrong, started):
     assert ours == pytest.approx(500.0 + vitals_clock + 30.0 + 1e9, abs=0.11)
 
 
-def test_without_a_reading_or_vitals_equal_wall_clocks_are_assumed():
+def test_clock_offset_is_zero_without_a_clock_reading_or_vitals():
     assert offset_to_local_clock(heard(5.0), None, 1e9) == 0.0
     assert offset_to_local_clock(heard(None), ClockReading(unix=5, ticks=7), 1e9) == 0.0
 
 
-def test_a_reading_holds_until_one_of_its_clocks_is_set():
+def test_clock_reading_keeps_its_offsets_until_a_clock_is_stepped():
     machine = Machine()
     first = ClockReading.from_clocks(machine.clock, 5.0)
     machine.wait(1000.4)
@@ -79,19 +79,19 @@ def test_a_reading_holds_until_one_of_its_clocks_is_set():
 
 
 @pytest.mark.parametrize("given", [None, ClockReading(unix=1_700_000_000, ticks=55, step=-7)])
-def test_a_record_carries_the_reading(given):
+def test_clock_reading_round_trips_in_the_node_record(given):
     record = RecordPayload("n", "1", NodeCapabilities({}), clock=given)
     assert RecordPayload.decode(record.encode()) == record
 
 
 @pytest.mark.parametrize("given", [None, 5, [], [1, 2], [1, 2, "x"], [1, True, 0], [1 << 50, 0, 0], {}, [None] * 3])
-def test_a_reading_that_makes_no_sense_is_none(given):
+def test_malformed_clock_reading_decodes_as_none(given):
     wire = msgpack.unpackb(RecordPayload("n", "1", NodeCapabilities({})).encode())
     assert RecordPayload.decode(msgpack.packb([*wire, given])).clock is None
     assert RecordPayload.decode(msgpack.packb([*wire, [1, 2, 3, "later"], "later"])).clock is not None
 
 
-def test_the_median_of_the_peers_decides_how_wrong_the_clock_is():
+def test_clock_skew_is_measured_against_the_cluster_median():
     assert skew_from_cluster_median([]) == 0.0
     assert skew_from_cluster_median([5.0]) == -5.0
     assert skew_from_cluster_median([0.1, YEARS]) == -0.1, "the clock that differs from the two others is wrong"

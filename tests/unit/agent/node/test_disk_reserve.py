@@ -13,21 +13,21 @@ def named_after(*measurements):
     return named
 
 
-def test_a_disk_is_full_below_the_reserve_and_until_it_has_a_tenth_more():
+def test_disk_is_full_below_the_reserve_until_free_space_exceeds_it_by_ten_percent():
     assert named_after(*({"/a": mb} for mb in (1000, 999, 1099, 1100, 1000))) == ["", "/a", "/a", "", ""]
 
 
-def test_unknown_space_neither_closes_nor_opens():
+def test_unknown_free_space_does_not_change_the_disk_full_state():
     assert named_after(*({"/a": mb} for mb in (None, 0, None, 5000, None))) == ["", "/a", "/a", "", ""]
 
 
-def test_the_reason_keeps_its_path_while_that_is_full_and_watched():
+def test_cordon_reason_names_the_same_path_while_that_disk_stays_full():
     steps = {"/a": 5000, "/b": 0}, {"/a": 0, "/b": 0}, {"/a": 0, "/b": 5000}, {"/b": 5000}
     assert named_after(*steps) == ["/b", "/b", "/a", ""]
 
 
 @pytest.mark.parametrize("folder", ["/long" * 500, "/two\nlines", "/\udcff", "/Büro"])
-def test_other_nodes_accept_the_reason_for_any_path(folder):
+def test_disk_full_reason_survives_sanitizing_for_long_or_unusual_paths(folder):
     reserve = DiskReserve(1 << 40)
     reserve.update_from_measurements({f"{folder}/scratch": DiskSpace(free_mb=0)})
     assert "/scratch is too full" in sanitize_reason(reserve.cordon_reason)
@@ -47,7 +47,7 @@ def test_a_disk_with_few_inodes_is_full_until_it_has_twice_as_many():
     assert reasons_after(50, 1, 0, 2) == ["", full, ""]
 
 
-def test_without_a_reserve_inodes_close_nothing():
+def test_running_out_of_inodes_does_not_cordon_the_node_without_a_disk_reserve():
     assert reasons_after(10**6, 0, reserve_mb=0) == [""]
 
 

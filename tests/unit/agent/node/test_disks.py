@@ -31,7 +31,9 @@ async def warning_about(path):
         pytest.param(1024, 2048, 0, 0, (None, None, None), id="more free than the size"),
     ],
 )
-async def test_only_real_limits_count(monkeypatch, blocks, free_blocks, inodes, free_inodes, expected):
+async def test_free_space_and_inodes_are_reported_only_where_statvfs_gives_a_real_limit(
+    monkeypatch, blocks, free_blocks, inodes, free_inodes, expected
+):
     answer = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=free_blocks, f_files=inodes, f_favail=free_inodes)
     monkeypatch.setattr(os, "statvfs", lambda _path: answer)
     space = (await measure_disks(["/scratch"]))["/scratch"]
@@ -49,7 +51,9 @@ async def test_only_real_limits_count(monkeypatch, blocks, free_blocks, inodes, 
         ("/windows/shared/models", 37),
     ],
 )
-async def test_inodes_that_are_made_on_demand_are_no_limit(monkeypatch, tmp_path, path, free_inodes):
+async def test_free_inodes_are_ignored_on_file_systems_that_allocate_them_on_demand(
+    monkeypatch, tmp_path, path, free_inodes
+):
     table = [
         Mount("/windows", "ntfs"), Mount("/", "ext4"), Mount("/windows/shared", "nfs4"),
         Mount("/stacked", "autofs"), Mount("/stacked", "fuseblk"),
@@ -63,11 +67,11 @@ async def test_inodes_that_are_made_on_demand_are_no_limit(monkeypatch, tmp_path
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's /proc")
-async def test_a_file_system_without_a_size_is_not_called_full():
+async def test_file_system_without_a_size_gives_a_no_size_warning():
     assert "reports no size" in await warning_about("/proc")
 
 
-async def test_a_folder_in_a_private_var_tmp_names_the_sandbox_also_through_a_link(monkeypatch, tmp_path):
+async def test_warning_for_a_folder_hidden_by_private_tmp_names_the_systemd_option(monkeypatch, tmp_path):
     monkeypatch.setattr(mounts, "read_mounts", lambda _probe: [Mount("/"), PRIVATE_VAR_TMP])
     (tmp_path / "scratch").symlink_to("/var/tmp/no-such-jobs")
     for path in ("/var/tmp/no-such-jobs", tmp_path / "scratch"):
@@ -75,12 +79,12 @@ async def test_a_folder_in_a_private_var_tmp_names_the_sandbox_also_through_a_li
     assert "check that the path exists" in await warning_about("/var/tmp-no-such-jobs")
 
 
-async def test_a_missing_folder_in_a_shared_var_tmp_is_just_missing(monkeypatch):
+async def test_missing_folder_in_a_shared_var_tmp_gives_the_ordinary_missing_path_warning(monkeypatch):
     monkeypatch.setattr(mounts, "read_mounts", lambda _probe: [Mount("/"), Mount("/var/tmp")])
     assert "check that the path exists" in await warning_about("/var/tmp/no-such-jobs")
 
 
-async def test_a_folder_in_a_private_home_names_that_home(monkeypatch):
+async def test_warning_for_a_folder_in_an_inaccessible_home_names_the_home_directory(monkeypatch):
     def forbidden(path):
         raise PermissionError(errno.EACCES, "Permission denied", path)
 

@@ -23,7 +23,7 @@ def found(*models, **facts):
 QWEN = ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_at=1_700_000_300)
 
 
-def test_what_detection_found_is_published_as_it_is():
+def test_detected_inference_engines_and_models_are_converted_for_publishing():
     assert engines_from_sample(
         found(QWEN, ollama_running=True, llama_server_running=False, llama_server_port=8080)
     ) == Engines(
@@ -41,14 +41,14 @@ def test_engines_survive_gossip():
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
 
 
-def test_a_model_that_never_expires_is_the_warmest_for_every_release():
+def test_model_that_never_expires_decodes_with_maximum_warmth_in_old_and_new_releases():
     pinned = Engines(models=(ResidentModel(name="phi", engine="ollama", warmth=1.0),))
     data = EnginesPayload(pinned).encode()
     assert EnginesPayload.decode(data).engines == pinned
     assert ResidentModel(name="phi", engine="ollama", expires_at=msgpack.unpackb(data)[3][0][3]).warmth_at(2e9) == 1
 
 
-def test_stored_models_take_the_room_that_the_loaded_ones_leave():
+def test_stored_models_are_truncated_to_the_payload_space_left_by_loaded_models():
     stored = tuple(StoredModel(name=f"{number:060}", engine="ollama", size_mb=0, layers=80) for number in range(64))
     data = EnginesPayload(Engines(models=(QWEN,), stored=stored)).encode()
     kept = EnginesPayload.decode(data).engines
@@ -57,7 +57,7 @@ def test_stored_models_take_the_room_that_the_loaded_ones_leave():
     assert 40 < len(kept.stored) < len(stored)
 
 
-def test_many_models_are_cut_to_what_a_section_should_take():
+def test_long_model_list_is_truncated_to_the_payload_size_limit():
     models = tuple(ResidentModel(name=f"{number:0100}", engine="ollama") for number in range(64))
     packed = EnginesPayload(Engines(models=models)).encode()
     assert len(packed) <= ENGINES_BYTES + 8
@@ -84,7 +84,7 @@ def test_a_section_longer_than_any_agent_sends_is_not_decoded():
         b"\x94\xc0\xc0\xc0\x91\x94\xa1a\xa1b\xa1c\xc0",
     ],
 )
-def test_what_is_no_engines_section_is_refused(junk):
+def test_malformed_engines_payload_is_rejected(junk):
     with pytest.raises(PayloadError, match="engines"):
         EnginesPayload.decode(junk)
 
@@ -109,7 +109,7 @@ async def test_engines_are_published_on_change_and_only_after_one_was_found(nurs
     assert len(looks) == 4
 
 
-async def test_a_warning_that_detection_has_told_is_not_told_again(nursery, autojump_clock, monkeypatch):
+async def test_engine_warning_already_logged_by_detection_is_not_logged_again(nursery, autojump_clock, monkeypatch):
     async def look(work, *arguments, **_):
         return work(*arguments)
 
@@ -122,7 +122,7 @@ async def test_a_warning_that_detection_has_told_is_not_told_again(nursery, auto
     assert [line["what"] for line in lines] == ["slow ollama"]
 
 
-async def test_the_engine_of_another_user_is_no_warning_of_the_agent(nursery, monkeypatch):
+async def test_inference_engine_of_another_user_is_logged_as_info_instead_of_a_warning(nursery, monkeypatch):
     both = IgnoredEngine("engines", "llama-server", "of ann"), DetectWarning("engines", "ollama", "slow")
     detection = SimpleNamespace(warnings=both, record=None, gpu_look=None, given={}, seconds={})
     monkeypatch.setattr(engines_module.survey, "detect", lambda **_: detection)

@@ -16,7 +16,7 @@ STANDINGS = [{}, {"owns": True}, {"owns": True, "is_in_use": True}]
 
 
 @pytest.mark.parametrize("agents", [(OLDER, YOUNGER), (SERVICE, OLDER), (SERVICE, OLDER, YOUNGER)])
-def test_from_any_state_one_owner_remains_and_no_step_adds_a_second(agents):
+def test_gpu_owner_election_converges_to_one_owner_from_any_state(agents):
     for standings in itertools.product(STANDINGS, repeat=len(agents)):
         state = [agent._replace(**standing) for agent, standing in zip(agents, standings, strict=True)]
         for _ in range(4):
@@ -32,7 +32,7 @@ def test_from_any_state_one_owner_remains_and_no_step_adds_a_second(agents):
             assert [each.is_embedded for each in owners] == [SERVICE not in agents]
 
 
-def test_only_processes_that_came_with_a_claim_hold_a_gpu():
+def test_only_processes_started_during_a_claim_count_as_holding_the_gpu():
     processes = ClaimedGpuProcessTracker()
     processes.update_from_measurement({1}, is_claimed=False)
     processes.update_from_measurement({1, 2}, is_claimed=True)
@@ -51,13 +51,15 @@ def test_only_processes_that_came_with_a_claim_hold_a_gpu():
         (False, "host", [], False, False),
     ],
 )
-def test_a_beacon_outranks_gossip_and_a_service_is_awaited(is_embedded, namespace, beacons, is_living, has_ended):
+def test_presence_socket_overrides_gossip_in_deciding_whether_a_local_agent_has_exited(
+    is_embedded, namespace, beacons, is_living, has_ended
+):
     neighbour = NeighbourAgent("n", 1, OwnershipPayload(is_embedded=is_embedded, namespace=namespace), is_living)
     neighbour.update_liveness("host", beacons, 5.0)
     assert neighbour.ended_at == (5.0 if has_ended else None)
 
 
-def test_the_section_is_read_back_and_a_cut_one_names_no_machine():
+def test_ownership_payload_round_trips_and_has_no_machine_id_when_truncated():
     told = OwnershipPayload(
         ("a" * 32,), "machine", (GpuOwnershipStatus("key", True, True, 60),), True, "net:[1]", "/a.sock"
     )

@@ -30,7 +30,7 @@ def test_the_environment_selects_the_devices_and_hides_other_vendors(vendor, var
     )
 
 
-def test_amd_is_hidden_in_a_way_that_ray_takes():
+def test_amd_gpus_are_hidden_with_variables_that_ray_accepts():
     assert gpu_visibility_env_vars([]) == HIDDEN | NO_AMD | NO_VULKAN
     assert gpu_visibility_env_vars([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
 
@@ -83,5 +83,5 @@ def test_a_simulated_node_has_the_gpu_of_its_labels(labels, facts):
         ([], False),
     ],
 )
-def test_a_slice_is_named_by_its_number_or_by_the_beginning_of_its_or_its_card_s_uuid(names, is_meant):
+def test_mig_slice_matches_its_number_or_a_prefix_of_its_own_or_its_parents_uuid(names, is_meant):
     assert device("nvidia", 3, "MIG-9c2e", parent="GPU-5f3c").matches_any_name(names) is is_meant

@@ -68,7 +68,7 @@ def holds(histories, scope=GO, unix=UNIX + 1):
 # Runs
 
 
-def test_a_run_counts_on_its_node_at_once_and_elsewhere_after_gossip(cluster):
+def test_recorded_run_is_visible_locally_at_once_and_on_other_nodes_after_gossip(cluster):
     one, two = cluster.nodes["one"], cluster.nodes["two"]
     one.observe(run(wall_ms=700))
     assert len(one.state(5.0, UNIX).observations) == 1
@@ -78,7 +78,7 @@ def test_a_run_counts_on_its_node_at_once_and_elsewhere_after_gossip(cluster):
     assert (seen.wall_ms, seen.observed_at) == (700, UNIX)
 
 
-def test_runs_of_one_scope_on_all_nodes_are_added_up_once(cluster):
+def test_runs_of_one_workload_recorded_on_several_nodes_are_merged_without_duplicates(cluster):
     one, two, three = cluster.nodes.values()
     one.observe(run(wall_ms=100, peak_ram_mb=10))
     two.observe(run(wall_ms=400, samples=2, at=UNIX + 5))
@@ -91,7 +91,7 @@ def test_runs_of_one_scope_on_all_nodes_are_added_up_once(cluster):
     assert (seen.samples, seen.wall_ms) == (4, 400)
 
 
-def test_runs_of_others_count_after_a_short_delay(cluster):
+def test_runs_recorded_by_other_nodes_are_merged_after_a_short_delay(cluster):
     one, two = cluster.nodes["one"], cluster.nodes["two"]
     assert not two.state(10.0, UNIX).observations
     one.observe(run())
@@ -102,7 +102,7 @@ def test_runs_of_others_count_after_a_short_delay(cluster):
     assert len(two.state(10.0 + JOIN_SECONDS, UNIX).observations) == 2
 
 
-def test_joining_again_costs_nothing_while_nothing_changed(monkeypatch):
+def test_unchanged_histories_are_not_merged_again(monkeypatch):
     others = {B: History(observations=Observations([run(node=B)]))}
     node = Histories(None, lambda _: None, lambda: others)
     first = node.state(1.0, UNIX)
@@ -112,7 +112,7 @@ def test_joining_again_costs_nothing_while_nothing_changed(monkeypatch):
     assert len(node.state(500.0, UNIX).observations) == 2
 
 
-def test_the_state_relates_its_clock_to_the_call():
+def test_history_state_epoch_is_the_unix_time_minus_the_monotonic_time():
     node = Histories(None, lambda _: None, dict)
     state = node.state(100.0, UNIX)
     assert (state.epoch, len(state.observations), len(state.failures)) == (UNIX - 100.0, 0, 0)
@@ -141,7 +141,7 @@ def test_recording_from_one_thread_while_others_read_loses_nothing():
 # Failures
 
 
-def test_a_failure_keeps_its_node_and_work_away_everywhere(cluster):
+def test_recorded_failure_blocks_that_workload_on_that_node_cluster_wide_for_a_day(cluster):
     one, two, three = cluster.nodes.values()
     held = one.fail(GO, FailureClass.EXEC_CRASH, UNIX + 0.7)
     assert (held.count, held.expires_at, held.is_blocking) == (1, UNIX + DAY, True)
@@ -152,7 +152,7 @@ def test_a_failure_keeps_its_node_and_work_away_everywhere(cluster):
         assert holds(node, unix=UNIX + DAY) is None
 
 
-def test_each_further_failure_lasts_longer(cluster):
+def test_repeated_failures_block_a_workload_for_longer(cluster):
     one = cluster.nodes["one"]
     for count in range(1, 4):
         held = one.fail(GO, FailureClass.TIMEOUT, UNIX + count)
@@ -160,7 +160,7 @@ def test_each_further_failure_lasts_longer(cluster):
 
 
 @pytest.mark.parametrize("lifter", ["one", "two"])
-def test_any_node_lifts_a_failure_for_all(cluster, lifter):
+def test_any_node_can_clear_a_failure_for_the_whole_cluster(cluster, lifter):
     cluster.nodes["one"].fail(GO, FailureClass.EXEC_CRASH, UNIX)
     cluster.spread()
     cluster.nodes[lifter].lift(GO)
@@ -170,7 +170,7 @@ def test_any_node_lifts_a_failure_for_all(cluster, lifter):
 
 
 @pytest.mark.parametrize("failing", ["one", "three"])
-def test_a_failure_after_the_lifting_counts_again(cluster, failing):
+def test_new_failure_after_a_cleared_failure_blocks_the_workload_again(cluster, failing):
     cluster.nodes["one"].fail(GO, FailureClass.EXEC_CRASH, UNIX)
     cluster.spread()
     cluster.nodes["two"].lift(GO)
@@ -180,7 +180,7 @@ def test_a_failure_after_the_lifting_counts_again(cluster, failing):
     assert all(holds(node, unix=UNIX + 61) for node in cluster.nodes.values())
 
 
-def test_a_run_that_went_well_clears_failures_of_its_node_and_work(cluster):
+def test_successful_run_clears_failures_of_the_same_node_and_workload(cluster):
     one, two, three = cluster.nodes.values()
     one.fail(GO, FailureClass.EXEC_CRASH, UNIX)
     one.fail(attrs.evolve(GO, workload_class="batch-script"), FailureClass.TIMEOUT, UNIX)
@@ -202,7 +202,7 @@ def test_a_success_deletes_failures_that_only_this_node_has(cluster):
     assert one.fail(GO, FailureClass.EXEC_CRASH, UNIX + 7).count == 1
 
 
-def test_lifting_what_nobody_holds_changes_nothing(cluster):
+def test_clearing_a_nonexistent_failure_publishes_nothing(cluster):
     one = cluster.nodes["one"]
     one.lift(GO)
     one.announce()
@@ -217,7 +217,7 @@ def test_a_start_without_history_publishes_nothing(cluster):
     assert cluster.sections == {}
 
 
-def test_the_section_stays_small_and_holds_the_latest(cluster):
+def test_gossiped_history_stays_within_its_size_limit_and_keeps_the_latest_runs(cluster):
     one = cluster.nodes["one"]
     for number in range(500):
         one.observe(run(node=f"{number:032x}", at=UNIX + number, success=False))
@@ -232,7 +232,7 @@ def test_the_section_stays_small_and_holds_the_latest(cluster):
     assert len(one.state(1.0, UNIX).observations) == 500, "on this node all runs count"
 
 
-async def test_changes_are_told_together_and_the_first_at_once(autojump_clock, nursery):
+async def test_first_history_change_is_published_at_once_and_later_changes_are_batched(autojump_clock, nursery):
     told = []
     node = Histories(None, told.append, dict)
     nursery.start_soon(node.run)
@@ -258,7 +258,7 @@ async def settled(node):
         nursery.cancel_scope.cancel()
 
 
-async def test_what_was_recorded_survives_a_restart(state):
+async def test_recorded_runs_and_failures_survive_a_restart(state):
     now = time.time()
     node = Histories(state, lambda _: None, dict)
     node.observe(run(at=now, wall_ms=5))
@@ -273,7 +273,7 @@ async def test_what_was_recorded_survives_a_restart(state):
 
 
 @pytest.mark.parametrize("wrong", [-1.79e9, 1e8])
-async def test_a_failure_outlives_a_clock_that_is_put_right_between_two_runs(state, wrong):
+async def test_recorded_failure_survives_a_clock_correction_across_a_restart(state, wrong):
     """On a machine without a clock battery, failures from before the clock was set were once lost at a restart."""
     node = Histories(state, lambda _: None, dict, Clock(lambda: 1.8e9 + wrong, lambda: 30.0))
     node.fail(GO, FailureClass.EXEC_CRASH, node.clock.unix())
@@ -284,7 +284,7 @@ async def test_a_failure_outlives_a_clock_that_is_put_right_between_two_runs(sta
     assert [seen.observed_at for seen in again.own.observations] == [1.8e9]
 
 
-async def test_a_stop_stores_what_was_not_stored_yet(state):
+async def test_close_saves_unsaved_history(state):
     node = Histories(state, lambda _: None, dict)
     await node.close()
     assert state.load("history") is None
@@ -293,7 +293,7 @@ async def test_a_stop_stores_what_was_not_stored_yet(state):
     assert len(Histories(state, lambda _: None, dict).own.observations) == 1
 
 
-async def test_what_is_too_old_goes_and_an_overridden_failure_stays_while_it_would_hold(state):
+async def test_expired_history_is_pruned_but_a_cleared_failure_is_kept_until_it_expires(state):
     now = time.time()
     node = Histories(state, lambda _: None, dict)
     node.observe(run(at=now - FRESH_SECONDS - 60, success=False))
@@ -306,14 +306,14 @@ async def test_what_is_too_old_goes_and_an_overridden_failure_stays_while_it_wou
 
 
 @pytest.mark.parametrize("junk", [5, {}, [], [1, 2], [1, [["x"]], []], [99, [], []]])
-def test_a_file_that_is_no_history_is_set_aside(state, junk):
+def test_malformed_history_file_is_ignored_with_a_warning(state, junk):
     state.save("history", junk)
     own = Histories(state, lambda _: None, dict).own
     assert (len(own.observations), len(own.failures)) == (0, 0)
     assert len(state.warnings) == 1
 
 
-async def test_a_disk_that_fails_stops_nobody(state, monkeypatch):
+async def test_history_stays_usable_in_memory_when_saving_fails(state, monkeypatch):
     def full(_name, _value):
         raise StateUnusable("here", "no space left")
 

@@ -49,7 +49,7 @@ def test_a_section_longer_than_any_agent_sends_is_not_decoded():
         HistoryPayload.decode(msgpack.packb([1, [run] * 400, []]))
 
 
-def test_what_a_later_version_appends_is_passed_over():
+def test_fields_appended_by_a_later_version_are_ignored():
     version, runs, failures = msgpack.unpackb(HistoryPayload(history()).encode())
     longer = [version, [[*row, "new"] for row in runs], [[*row, {"new": 1}] for row in failures], "more"]
     assert same(HistoryPayload.decode(msgpack.packb(longer)).history, history())
@@ -72,6 +72,6 @@ def test_what_a_later_version_appends_is_passed_over():
         msgpack.packb([1, [], [["a", "", "", "", "", "timeout", 1.5, 1, False]]]),
     ],
 )
-def test_what_is_no_history_is_refused(junk):
+def test_malformed_history_payload_is_rejected(junk):
     with pytest.raises(PayloadError, match="history"):
         HistoryPayload.decode(junk)

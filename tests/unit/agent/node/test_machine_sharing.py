@@ -33,7 +33,7 @@ def subtracted(me, *others):
     return dict(sum_neighbour_grants(me, agents_sharing_capacity(me, others)).granted)
 
 
-def test_programs_and_the_service_subtract_each_other_but_services_do_not():
+def test_embedded_and_system_agents_subtract_each_others_grants_but_two_system_agents_do_not():
     others = resident("app", granted=100), resident("service-2", granted=10)
     assert subtracted(resident("service"), *others) == {"memory": 100}
     assert subtracted(resident("me"), *others) == {"memory": 110}
@@ -42,12 +42,12 @@ def test_programs_and_the_service_subtract_each_other_but_services_do_not():
 @pytest.mark.parametrize(
     "apart", [{"stated": "ram_mb"}, {"stated": "cpu_count"}, {"stated": "hostname"}, {"hostname": "container"}]
 )
-def test_a_stated_or_simulated_agent_and_another_host_keep_their_own_books(apart):
+def test_agents_with_overridden_hardware_or_another_hostname_do_not_share_accounting(apart):
     one, other = resident("one", granted=100, **apart), resident("other", granted=100)
     assert subtracted(one, other) == subtracted(other, one) == {}
 
 
-def test_neither_a_dead_neighbour_nor_an_earlier_run_counts():
+def test_grants_of_a_dead_agent_or_of_this_agents_previous_run_are_not_subtracted():
     assert not subtracted(resident("me"), resident("me", granted=1), resident("app", granted=1, state=NodeState.DEAD))
 
 
@@ -60,12 +60,12 @@ def test_neither_a_dead_neighbour_nor_an_earlier_run_counts():
         ({"granted": 150, "ram_limit_mb": 200, "cgroups": "mine"}, 150),
     ],
 )
-def test_under_a_limit_grants_from_outside_fill_the_rest_of_the_machine_first(other, amount):
+def test_cgroup_limited_agent_subtracts_outside_grants_only_once_the_rest_of_the_machine_is_full(other, amount):
     me = resident("me", ram_limit_mb=200, cgroups="mine")
     assert subtracted(me, resident("service", **other)).get("memory", 0) == amount
 
 
-def test_a_program_follows_the_one_service_of_its_host_also_while_it_is_stopped():
+def test_embedded_agent_follows_the_only_system_agent_of_its_host_even_when_that_is_stopped():
     def follows(me, *others):
         node = find_system_agent_to_follow(me, governing_system_agents(me, others))
         return node and node.node_id
@@ -78,7 +78,7 @@ def test_a_program_follows_the_one_service_of_its_host_also_while_it_is_stopped(
     assert follows(resident("simulated", stated="hostname"), running) is None
 
 
-def test_the_stricter_schedule_is_published_and_the_own_one_returns():
+def test_embedded_agent_publishes_the_system_agents_drain_and_then_restores_its_own_cordon():
     sent = []
     schedule = BlockingSchedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
     schedule.change(Schedulable.CORDONED, weight=50)
@@ -96,7 +96,7 @@ def test_the_stricter_schedule_is_published_and_the_own_one_returns():
         (encode_msgpack([[], "machine", [], True, "net:[1]", ""]), []),  # of release 0.5
     ],
 )
-def test_the_section_says_whose_jobs_can_reach_the_agent(section, users):
+def test_ownership_payload_determines_which_users_jobs_the_node_runs(section, users):
     node = NodeRecord(node_id="n", **decode_node_record_fields(section))
     assert list(filter(node.runs_jobs_of, ["ann", "bob", "root"])) == users
     assert node.runs_jobs_of(None)

@@ -12,7 +12,7 @@ def follow(health, seconds, error=None, start=0):
     return began
 
 
-def test_silence_and_failures_have_the_limits_of_servers():
+def test_self_reported_health_times_out_after_120_s_of_silence_or_30_s_of_failures():
     silent = "the worker did not answer its check for 120 s"
     assert follow(SelfReportedHealth(None, 0), 200) == {"ready": 1, "silent": 12, silent: 122}
     failing = "the worker failed its check for 30 s: no"
@@ -25,12 +25,12 @@ def test_one_success_makes_a_worker_ready_again():
     assert follow(health, 200, "", start=20) == {"failing": 1, "ready": 2}
 
 
-def test_a_pause_of_the_agent_is_not_the_workers_silence():
+def test_pause_of_the_agent_does_not_mark_the_worker_as_silent():
     health = SelfReportedHealth(5, 0)
     assert follow(health, 60, "", start=3600) == {"ready": 1}
 
 
-def test_the_shortest_limit_spares_a_worker_whose_reports_fall_between_the_ticks():
+def test_worker_reporting_between_ticks_stays_healthy_with_a_one_second_timeout():
     health = SelfReportedHealth(1, 0)
     for second in range(1, 100):
         if second % 2:

@@ -28,14 +28,14 @@ def runtimes(told):
     return RuntimeRegistry(lambda payload: told.append(RuntimesPayload.decode(payload).runtimes))
 
 
-def test_a_runtime_is_shown_while_it_is_held(runtimes, told):
+def test_runtime_is_published_until_its_registration_is_closed(runtimes, told):
     with runtimes.register(RAY):
         (shown,) = runtimes.ready_runtimes
         assert (attrs.evolve(shown, started=None), told) == (RAY, [(shown,)])
     assert (runtimes.ready_runtimes, told) == ((), [(shown,), ()])
 
 
-def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
+def test_duplicate_or_oversized_runtime_registration_is_refused(runtimes, told):
     with runtimes.register(RAY):
         with pytest.raises(Refused, match="ray/1 is already published"), runtimes.register(RAY):
             pass
@@ -45,7 +45,7 @@ def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
         assert len(told) == 1
 
 
-def test_a_higher_edition_changes_the_labels_without_a_gap_or_a_new_stamp(runtimes, told):
+def test_registering_a_higher_edition_updates_labels_without_a_gap_or_a_new_start_time(runtimes, told):
     first = runtimes.register(RAY)
     with runtimes.register(attrs.evolve(RAY, labels={"shoal.edition": 2})):
         first.close()
@@ -54,7 +54,7 @@ def test_a_higher_edition_changes_the_labels_without_a_gap_or_a_new_stamp(runtim
         assert len({shown.started for (shown,) in told}) == 1
 
 
-def test_a_node_has_so_many_and_no_more(runtimes):
+def test_registration_beyond_the_maximum_number_of_runtimes_is_refused(runtimes):
     with contextlib.ExitStack() as held:
         for number in range(MAX_RUNTIMES):
             held.enter_context(runtimes.register(Runtime(name="r", instance=str(number), handle="h")))
@@ -74,7 +74,7 @@ def test_one_user_cannot_block_the_runtimes_of_others(runtimes, actors):
             assert runtimes.ready_runtimes[-1].name == "ray"
 
 
-def test_shoals_own_labels_take_no_room_from_a_user_but_are_no_way_round_the_limit(runtimes):
+def test_built_in_labels_do_not_count_against_the_user_quota_unless_oversized(runtimes):
     def fitting(labels):
         with contextlib.ExitStack() as held, contextlib.suppress(Refused):
             for number in range(MAX_RUNTIMES):
@@ -89,7 +89,7 @@ def test_shoals_own_labels_take_no_room_from_a_user_but_are_no_way_round_the_lim
     assert fitting({"shoal.a": "d" * 250}) < 32
 
 
-def test_notes_of_proxies_have_their_own_limit_and_are_neither_workers_nor_stored(tmp_path):
+def test_proxy_reports_have_a_separate_limit_and_never_displace_workers(tmp_path):
     sections = []
     with contextlib.ExitStack() as held:
         runtimes = RuntimeRegistry(sections.append, held.enter_context(contextlib.closing(StateDirectory(tmp_path))))
@@ -108,7 +108,7 @@ def test_notes_of_proxies_have_their_own_limit_and_are_neither_workers_nor_store
         assert (len(full.runtimes), full.avoiding) == (MAX_RUNTIMES, ())
 
 
-def test_an_actor_keeps_its_first_stamp_when_it_gets_ready_and_over_a_restart_of_the_agent(tmp_path):
+def test_actor_keeps_its_first_predecessor_label_when_ready_and_after_an_agent_restart(tmp_path):
     sections, actor = [], attrs.evolve(RAY, claim_id="c")
     with contextlib.closing(StateDirectory(tmp_path)) as state:
         runtimes = RuntimeRegistry(sections.append, state)
@@ -120,13 +120,13 @@ def test_an_actor_keeps_its_first_stamp_when_it_gets_ready_and_over_a_restart_of
     assert shown == [{"shoal.follows": "b:1"}] * 2
 
 
-def test_stamps_never_take_the_place_of_a_worker(runtimes, told):
+def test_predecessor_labels_are_dropped_instead_of_workers_when_the_payload_is_full(runtimes, told):
     for number in range(MAX_RUNTIMES):
         runtimes.register(Runtime(name="r", instance=str(number), handle="h", claim_id="c"), follows="b:1 " * 60)
     assert (len(told[-1]), told[-1][0].labels) == (MAX_RUNTIMES, {})
 
 
-def test_rows_that_make_no_sense_are_left_out():
+def test_malformed_runtime_entries_are_skipped_when_decoding():
     good = ["ray", "1", "h", [], ["A"], {"zone": "a"}, None, "ann", None, 7, False, False, "of a later version"]
     bad = [
         7, [], ["ray"], ["bad name!", "1", "h", [], [], {}, None], ["ray", "1", "\x1b[31m", [], [], {}, None],
@@ -143,7 +143,7 @@ def test_rows_that_make_no_sense_are_left_out():
 @given(st.recursive(st.none() | st.integers(-5, 5) | st.text(max_size=3) | st.binary(max_size=3),
                     lambda inner: st.lists(inner, max_size=8) | st.dictionaries(st.text(max_size=2), inner, max_size=2),
                     max_leaves=20))  # fmt: skip
-def test_any_section_decodes_or_says_why(value):
+def test_arbitrary_runtimes_payload_decodes_or_raises_payload_error(value):
     with contextlib.suppress(PayloadError):
         RuntimesPayload.decode(msgpack.packb(value))
 
@@ -172,7 +172,7 @@ class Run:
                 nursery.cancel_scope.cancel()
 
 
-def test_a_ready_publication_covers_the_starting_one_and_keeps_its_stamp():
+def test_ready_registration_hides_the_starting_registration_and_keeps_its_start_time():
     told, now = [], [1000.0]
     clock = Clock(wall=lambda: now[0], passed=lambda: now[0])
     runtimes = RuntimeRegistry(lambda payload: told.append(RuntimesPayload.decode(payload)), clock=clock)
@@ -186,7 +186,7 @@ def test_a_ready_publication_covers_the_starting_one_and_keeps_its_stamp():
     assert rows == [[[], starting], [ready, []], [[], starting], [[], []]]
 
 
-def test_a_worker_that_fits_while_it_starts_fits_when_it_is_ready(runtimes):
+def test_workers_that_fit_the_quota_while_starting_also_fit_when_ready(runtimes):
     workers = [Runtime(name="r", instance=f"{number:032}", handle="10.100.100.100:20000") for number in range(48)]
     for stage in (PublicationState.STARTING, PublicationState.READY):
         for worker in workers:
@@ -200,7 +200,7 @@ def test_a_worker_ends_with_its_claim(runtimes):
         assert [runtime.instance for runtime in runtimes.ready_runtimes] == ["2"]
 
 
-async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_seconds(tmp_path, mock_clock):
+async def test_restored_runtimes_are_dropped_unless_registered_again_within_ten_seconds(tmp_path, mock_clock):
     first = Run(tmp_path)
     async with first.running() as publish:
         publish(RAY, 1001)
@@ -230,7 +230,7 @@ async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_s
 
 
 @pytest.mark.parametrize("entries", [7, [["ready", None, ["no row"]]], [["asleep", None, encode_runtime_row(RAY)]]])
-def test_a_stored_file_that_makes_no_sense_is_set_aside(tmp_path, entries):
+def test_malformed_runtimes_file_is_reported_as_damaged_and_ignored(tmp_path, entries):
     with contextlib.closing(StateDirectory(tmp_path)) as state:
         state.save("runtimes", {"boot": "first", "entries": entries})
     run = Run(tmp_path)

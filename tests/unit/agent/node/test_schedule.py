@@ -49,7 +49,7 @@ def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
 
 
 @pytest.mark.parametrize("kind", [Schedulable.CORDONED, Schedulable.DRAINING])
-def test_a_change_is_told_and_holds_after_a_restart(state, told, kind, clock):
+def test_cordon_or_drain_is_published_and_survives_a_restart(state, told, kind, clock):
     schedule = BlockingSchedule(state, told.append, clock)
     assert schedule.change(kind)
     assert not schedule.change(kind)
@@ -62,7 +62,7 @@ def test_a_change_is_told_and_holds_after_a_restart(state, told, kind, clock):
     assert BlockingSchedule(state, told.append, clock).current == SchedulePayload()
 
 
-def test_without_a_state_directory_it_holds_until_the_stop(told, clock):
+def test_cordon_works_without_a_state_directory(told, clock):
     schedule = BlockingSchedule(None, told.append, clock)
     schedule.change(Schedulable.CORDONED)
     assert (schedule.current.schedulable, len(told)) == (Schedulable.CORDONED, 1)
@@ -98,13 +98,13 @@ def test_a_stored_weight_is_kept(state, told, clock):
         {"state": "draining", "weight": 100, "deadline": "soon"},
     ],
 )
-def test_a_file_that_makes_no_sense_is_set_aside(state, told, junk, clock):
+def test_malformed_schedule_file_is_reported_as_damaged_and_ignored(state, told, junk, clock):
     state.save("schedule", junk)
     assert BlockingSchedule(state, told.append, clock).current == SchedulePayload()
     assert [event for event, _ in state.warnings] == ["state.damaged"]
 
 
-def test_a_drain_has_a_reason_and_a_deadline_in_this_nodes_time(state, told, clock, time):
+def test_drain_keeps_its_reason_and_deadline_across_a_clock_step_and_a_restart(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.DRAINING, reason="kernel", deadline_s=600)
     assert schedule.current == SchedulePayload(Schedulable.DRAINING, 100, "kernel", 5000, 5600)
@@ -122,7 +122,7 @@ def test_a_drain_has_a_reason_and_a_deadline_in_this_nodes_time(state, told, clo
     assert schedule.current == SchedulePayload()
 
 
-def test_a_deadline_keeps_its_distance_when_the_clock_was_years_ahead(state, told, clock, time):
+def test_drain_deadline_keeps_its_duration_when_the_clock_is_earlier_after_a_reboot(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.DRAINING, reason="kernel", deadline_s=600)
     again = BlockingSchedule(state, told.append, Clock(lambda: 1000.0, lambda: 0.0, lambda: "next boot"))
@@ -148,11 +148,11 @@ def test_a_drain_keeps_its_times_when_the_clock_is_put_right_between_two_runs(st
         ([1, 100, 7], SchedulePayload(Schedulable.CORDONED)),
     ],
 )
-def test_a_note_that_makes_no_sense_costs_the_note_only(fields, read):
+def test_invalid_reason_or_times_are_dropped_without_losing_the_schedule(fields, read):
     assert SchedulePayload.decode(msgpack.packb(fields)) == read
 
 
-def test_the_cordon_for_a_disk_is_published_once_and_never_stored(state, told, clock, time):
+def test_disk_full_cordon_is_published_once_and_never_stored(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     for reason in ("", "full", "full"):
         schedule.set_full_disk_cordon(reason)
@@ -163,7 +163,7 @@ def test_the_cordon_for_a_disk_is_published_once_and_never_stored(state, told, c
     assert BlockingSchedule(state, told.append, clock).current.schedulable is Schedulable.YES
 
 
-def test_an_operators_cordon_outlives_that_for_a_disk(state, told, clock):
+def test_operator_cordon_remains_after_the_disk_full_cordon_is_lifted(state, told, clock):
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.set_full_disk_cordon("full")
     schedule.change(Schedulable.CORDONED, reason="repair")

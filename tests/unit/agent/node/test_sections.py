@@ -17,19 +17,19 @@ MACHINE = NodeCapabilities({"arch": "amd64", "gpu_nvidia": True, "ram_mb": 64000
 APPENDED = ([None], [1, "text"], [{"a": 1}], [{1: 2, 2: [3]}], [[{"deep": [1, 2, {"er": b"x"}]}] * 100], [b"\0" * 2000])
 
 
-def test_a_record_comes_back():
+def test_node_record_round_trips_through_encoding():
     payload = RecordPayload("node-1", "0.1.0", MACHINE)
     assert RecordPayload.decode(payload.encode()) == payload
 
 
 @pytest.mark.parametrize("schedulable", list(Schedulable))
 @pytest.mark.parametrize("weight", [0, 1, 100, WEIGHT_LIMIT])
-def test_a_schedule_comes_back(schedulable, weight):
+def test_schedule_round_trips_through_encoding(schedulable, weight):
     payload = SchedulePayload(schedulable, weight)
     assert SchedulePayload.decode(payload.encode()) == payload
 
 
-def test_the_forms_on_the_wire_are_fixed():
+def test_schedule_and_record_encode_to_the_fixed_wire_format():
     """Other versions read these bytes, so another format needs a new kind of section."""
     assert SchedulePayload().encode() == msgpack.packb([0, 100])
     assert SchedulePayload(Schedulable.CORDONED, 5).encode() == msgpack.packb([1, 5])
@@ -38,7 +38,7 @@ def test_the_forms_on_the_wire_are_fixed():
 
 
 @pytest.mark.parametrize("more", APPENDED)
-def test_fields_that_a_later_version_appends_are_passed_over(more):
+def test_fields_appended_by_a_later_version_are_ignored(more):
     record = msgpack.packb(["n", "9", MACHINE.to_wire(), *more])
     assert RecordPayload.decode(record) == RecordPayload("n", "9", MACHINE)
     assert SchedulePayload.decode(msgpack.packb([2, 7, *more])) == SchedulePayload(Schedulable.DRAINING, 7)
@@ -64,7 +64,7 @@ def test_fields_that_a_later_version_appends_are_passed_over(more):
         (["n", "1", msgpack.packb([1, [], [], ["no key!", 1], []])], "record.capabilities"),
     ],
 )
-def test_a_wrong_record_names_the_field(fields, place):
+def test_malformed_record_is_rejected_with_the_field_name(fields, place):
     with pytest.raises(PayloadError, match=f"^{place}: "):
         RecordPayload.decode(msgpack.packb(fields))
 
@@ -73,17 +73,17 @@ def test_a_wrong_record_names_the_field(fields, place):
     "name",
     ["", "x" * 254, "ä" * 127, "-oProxyCommand=id", "$(touch${IFS}PWNED)", "`id`", "a b", "a\nb", "\x1b[31m", "a" * 32],
 )
-def test_a_name_that_no_node_may_have_costs_the_name_and_not_the_record(name):
+def test_invalid_node_name_is_blanked_but_the_rest_of_the_record_is_kept(name):
     record = RecordPayload.decode(msgpack.packb([name, "1", MACHINE.to_wire()]))
     assert (record.name, record.bad_name, record.capabilities) == ("", name, MACHINE)
 
 
-def test_a_version_that_a_terminal_could_obey_is_unknown():
+def test_version_with_a_terminal_escape_sequence_decodes_as_none():
     assert decode_agent_version(msgpack.packb(["n", "1.2.3+x", b""])) == "1.2.3+x"
     assert decode_agent_version(msgpack.packb(["n", "1\x1b[2J", b""])) is None
 
 
-def test_a_model_that_cannot_be_shown_costs_its_row_only():
+def test_model_entry_with_control_characters_is_skipped_and_other_models_are_kept():
     rows = [["a\nb", "ollama", 1, None], ["good", "ollama", 1, None], ["x", "\x07", 1, None]]
     payload = EnginesPayload.decode(msgpack.packb([True, None, None, rows]))
     assert [model.name for model in payload.engines.models] == ["good"]
@@ -103,7 +103,7 @@ def test_a_model_that_cannot_be_shown_costs_its_row_only():
         ([0, 1.0], "schedule.weight"),
     ],
 )
-def test_a_wrong_schedule_names_the_field(fields, place):
+def test_malformed_schedule_is_rejected_with_the_field_name(fields, place):
     with pytest.raises(PayloadError, match=f"^{place}: "):
         SchedulePayload.decode(msgpack.packb(fields))
 
@@ -121,7 +121,7 @@ def test_a_record_cut_anywhere_is_refused(length):
 
 
 @pytest.mark.parametrize("key", [[1], [], {}], ids=repr)
-def test_a_map_with_a_key_that_is_none_is_refused(key):
+def test_payload_with_an_unhashable_map_key_is_rejected(key):
     odd = msgpack.packb([0, 100])[1:] + b"\x81" + msgpack.packb(key) + b"\1"
     with pytest.raises(PayloadError, match="not msgpack"):
         SchedulePayload.decode(b"\x93" + odd)

@@ -21,7 +21,7 @@ FOUND = {
 }
 
 
-def test_every_vital_that_was_found_is_in_the_row():
+def test_every_detected_metric_is_copied_into_the_gossiped_vitals():
     assert to_gossip_vitals(FOUND, reserved_mb=2048) == Vitals(
         load1_centi=150,
         cpu_busy_permille=420,
@@ -40,7 +40,7 @@ def test_every_vital_that_was_found_is_in_the_row():
     )
 
 
-def test_what_was_not_found_is_unknown():
+def test_undetected_metrics_are_unknown_in_the_gossiped_vitals():
     assert to_gossip_vitals({}, reserved_mb=0) == Vitals(reserved_mb=0)
 
 
@@ -60,20 +60,20 @@ def test_memory_pressure_has_four_levels(some, level):
 
 
 @pytest.mark.parametrize(("source", "word"), [("ac", "ac"), ("battery", "battery"), ("solar", None)])
-def test_the_power_source_arrives_as_the_same_word(source, word):
+def test_power_source_survives_gossip_if_it_is_ac_or_battery(source, word):
     assert to_placement_vitals(to_gossip_vitals({"power_source": source}, 0)).power_source == word
 
 
-def test_what_a_node_samples_arrives_at_the_others():
+def test_sampled_vitals_round_trip_through_packing():
     packed = to_gossip_vitals(FOUND, reserved_mb=1).pack()
     assert Vitals.unpack(packed) == to_gossip_vitals(FOUND, reserved_mb=1)
 
 
-def test_amounts_past_the_fields_are_the_most_they_can_say():
+def test_oversized_amount_is_clamped_to_the_field_maximum():
     assert Vitals.unpack(to_gossip_vitals({"ram_available_mb": 2**40}, 0).pack()).ram_available_mb == 2**24 - 2
 
 
-def test_a_pretended_machine_is_idle_with_the_memory_that_it_claims():
+def test_simulated_machine_reports_zero_load_and_the_memory_from_its_labels():
     found = simulated_vitals({"ram_mb": 131072, "gpu_vram_mb": 24564, "region": "us-east"})
     vitals = to_gossip_vitals(found, 0)
     assert (vitals.ram_available_mb, vitals.gpu_vram_free_mb, vitals.load1_centi) == (131072, 24564, 0)

@@ -9,7 +9,7 @@ from shoal.capabilities import DeviceGroup
 CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}
 
 
-def test_numbers_come_with_their_order_and_uuids_stay_at_hand():
+def test_numeric_cuda_devices_are_set_with_pci_bus_order_and_uuids_in_a_separate_variable():
     made = build_claim_environment(CLAIM | {"cuda_numbers": [2, 0]}, {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
     assert (made["CUDA_VISIBLE_DEVICES"], made["CUDA_DEVICE_ORDER"]) == ("2,0", "PCI_BUS_ID")
     assert (
@@ -17,7 +17,7 @@ def test_numbers_come_with_their_order_and_uuids_stay_at_hand():
     )
 
 
-def test_another_node_cannot_choose_the_programs_that_run():
+def test_claim_from_another_node_cannot_set_path_or_ld_preload():
     made = build_claim_environment(
         {"env": {"PATH": "/x", "LD_PRELOAD": "/x.so"}}, {"PATH": "/bin", "HIP_VISIBLE_DEVICES": "1"}
     )
@@ -26,12 +26,12 @@ def test_another_node_cannot_choose_the_programs_that_run():
 
 @pytest.mark.parametrize("vendor", ["nvidia", "amd", "intel"])
 @pytest.mark.parametrize("address", [None, "0000:01:00.0"])
-def test_every_variable_that_an_owner_sets_is_taken(vendor, address):
+def test_every_gpu_variable_that_a_node_sets_is_on_the_allow_list(vendor, address):
     device = GpuDevice(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine_vendors=(vendor, "amd"))
     assert gpu_visibility_env_vars([device]).keys() <= ALLOWED_CLAIM_VARIABLES
 
 
-def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
+def test_omp_num_threads_is_kept_if_set_by_the_user_but_replaced_if_set_by_an_outer_claim():
     outer = {"env": {**gpu_visibility_env_vars([]), "OMP_NUM_THREADS": "16"}}
     assert (
         build_claim_environment(CLAIM, build_claim_environment(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"]
@@ -41,7 +41,7 @@ def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
 
 
 @pytest.mark.filterwarnings("error")
-def test_the_environment_of_another_node_s_claim_warns_where_it_was_granted():
+def test_using_the_environment_of_a_remote_claim_warns_with_its_node_name():
     claim = mark_claim_received(Claim(CLAIM, name="there", node_id="2", holder="1"))
     with pytest.warns(RuntimeWarning, match="the claim is on there"):
         claim.environ()

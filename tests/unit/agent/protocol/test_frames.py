@@ -22,14 +22,14 @@ def test_pipelined_frames_come_out_in_order():
     assert reader.pending == 0
 
 
-def test_a_long_burst_is_cut_off_the_buffer():
+def test_frame_reader_drops_a_consumed_large_frame_from_its_buffer():
     reader = FrameReader(REPLY_BYTES)
     reader.feed(encode({"text": "x" * 100_000}, REPLY_BYTES) + encode({"id": 1}, REPLY_BYTES)[:-1])
     assert reader.next_message() is not None
     assert len(reader._buffer) == reader.pending < 20
 
 
-def test_too_much_is_refused_before_it_is_sent():
+def test_encoding_an_oversized_frame_is_refused():
     with pytest.raises(Refused, match="the limit is 1048576"):
         encode({"text": "x" * REQUEST_BYTES}, REQUEST_BYTES)
 
@@ -52,7 +52,7 @@ def test_too_much_is_refused_before_it_is_sent():
         (b"GET / HTTP/1.1\r\n\r\n", "bytes; the limit is"),
     ],
 )
-def test_what_is_no_frame_is_one_typed_error(data, says):
+def test_invalid_frame_raises_bad_frame_with_an_explanation(data, says):
     reader = FrameReader(REQUEST_BYTES)
     reader.feed(data)
     with pytest.raises(BadFrame, match=says):

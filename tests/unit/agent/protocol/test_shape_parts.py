@@ -55,7 +55,7 @@ def nested(levels):
         ),
     ],
 )
-def test_what_fits_and_what_does_not(shape, fits, others):
+def test_each_validator_accepts_matching_values_and_rejects_others(shape, fits, others):
     for value in fits:
         shape(value)
     for value in others:
@@ -79,7 +79,7 @@ def test_what_fits_and_what_does_not(shape, fits, others):
         ({"nodes": [5]}, "nodes[0]", "a map", "int"),
     ],
 )
-def test_the_refusal_leads_to_the_place(value, path, wanted, got):
+def test_validation_error_gives_the_path_and_the_expected_and_actual_types(value, path, wanted, got):
     with pytest.raises(ValueRefused) as caught:
         NESTED(value)
     assert describe_schema_mismatch(caught.value) == f"expected {wanted}{path and ' at '}{path}, got {got}"

@@ -26,7 +26,7 @@ def states_after(health, *checks):
     return states
 
 
-def test_loading_may_take_any_time():
+def test_worker_that_is_still_loading_never_exceeds_a_health_timeout():
     health = WorkerHealth()
     for now in (0, 1000):
         health.record_check_result(now, "503")
@@ -38,7 +38,7 @@ def test_loading_may_take_any_time():
     )
 
 
-def test_silence_has_two_minutes_and_a_late_answer_is_a_success():
+def test_unanswered_check_is_overdue_after_two_minutes_and_a_late_response_restores_ready():
     health = served()
     health.record_check_started(100)
     health.record_check_started(109)
@@ -51,7 +51,7 @@ def test_silence_has_two_minutes_and_a_late_answer_is_a_success():
     )
 
 
-def test_errors_have_thirty_seconds():
+def test_worker_is_overdue_after_thirty_seconds_of_failed_checks():
     health = served()
     checks = (10, "500"), (11, "500"), (39, "500"), (40, "refused")
     assert states_after(health, *checks) == ["ready", "failing", "failing", "overdue"]
@@ -65,7 +65,7 @@ def test_a_success_resets_the_number_and_the_time_of_failed_checks():
     assert health.describe_exceeded_limit(72) == ""
 
 
-def test_one_error_does_not_shorten_the_limit_of_silence():
+def test_one_failed_check_does_not_shorten_the_timeout_for_unanswered_checks():
     health = served()
     health.record_check_result(1, "reset")
     health.record_check_started(2)
@@ -73,14 +73,14 @@ def test_one_error_does_not_shorten_the_limit_of_silence():
 
 
 @pytest.mark.parametrize("limit", [5, 600])
-def test_the_health_time_sets_both_limits(limit):
+def test_health_time_option_sets_the_timeout_for_both_unanswered_and_failed_checks(limit):
     silent = served(limit)
     silent.record_check_started(0)
     assert (silent.describe_exceeded_limit(limit - 1), state(silent, limit)) == ("", "overdue")
     assert states_after(served(limit), (0, "500"), (limit - 1, "500"), (limit, "500"))[1:] == ["failing", "overdue"]
 
 
-def test_time_without_an_address_counts_for_nothing():
+def test_time_while_checks_are_skipped_does_not_count_against_the_worker():
     health = served()
     health.record_check_result(1, "unreachable")
     health.record_check_started(2)
@@ -102,7 +102,7 @@ def row(instance, state="ready", user="ann", labels=(REVISION,)):
         ([], [row("s", user="bob"), row("old", labels=())], False),
     ],
 )
-def test_an_overdue_worker_is_left_to_its_supervisor_while_none_is_ready(others, supervisors, is_left):
+def test_stopping_an_unhealthy_worker_is_left_to_its_supervisor_while_no_other_is_ready(others, supervisors, is_left):
     assert must_leave_stop_to_supervisor(row("a"), [row("a"), *others], supervisors) == is_left
 
 

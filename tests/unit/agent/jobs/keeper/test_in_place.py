@@ -46,14 +46,14 @@ def run(tmp_path, monkeypatch):
     return run
 
 
-def test_a_program_imports_the_module_beside_it(run, tmp_path):
+def test_python_script_run_in_place_can_import_a_module_from_its_directory(run, tmp_path):
     python = tmp_path / "python"  # the path in a #! line ends at its first space
     python.symlink_to(sys.executable)
     assert run(str(python), "import beside, sys; print(sys.argv)") == ["found", "['project/job', 'a b']"]
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_shell_script_knows_its_place_and_still_has_what_slurm_gives(run, shell):
+def test_shell_script_run_in_place_has_its_original_path_and_the_slurm_variables(run, shell):
     body = 'srun echo "$0" "$SLURM_JOB_ID" $# "$1" "${BASH_SOURCE-$0}"'
     assert run(shell, body) == ["project/job 17 1 a b project/job"]
 
@@ -64,7 +64,7 @@ def test_an_interactive_script_reads_bashrc(run, shell):
 
 
 @pytest.mark.parametrize("shell", SHELLS[:-1])
-def test_a_shell_script_that_is_written_anew_while_it_runs_goes_on_as_it_was(run, shell):
+def test_overwriting_a_running_shell_script_does_not_change_the_commands_it_runs(run, shell):
     body = 'yes "echo new" | head -n 9999 >"$0"\n' + "#\n" * 9999 + "echo old"
     assert run(shell, body) == ["old"]
 
@@ -77,13 +77,13 @@ def test_a_shell_script_that_is_written_anew_while_it_runs_goes_on_as_it_was(run
         pytest.param(lambda path: path.write_text(path.read_text() + "echo more\n"), id="edited"),
     ],
 )
-def test_a_node_without_that_same_executable_file_runs_the_copy(run, meanwhile):
+def test_saved_script_copy_runs_if_the_original_is_missing_changed_or_not_executable(run, meanwhile):
     assert run("/bin/sh", 'echo "${0##*/}"', meanwhile) == ["a.script"]
 
 
-def test_the_command_line_always_runs_the_copy(run):
+def test_saved_script_copy_runs_when_in_place_mode_is_off(run):
     assert run("/bin/sh", 'echo "${0##*/}"', in_place=False) == ["a.script"]
 
 
-def test_a_script_that_asks_if_it_is_sourced_does_its_work(run):
+def test_bash_script_run_in_place_does_not_appear_to_be_sourced(run):
     assert run("/bin/bash", "(return 0 2>/dev/null) || echo main") == ["main"]

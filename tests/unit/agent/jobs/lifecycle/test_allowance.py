@@ -74,13 +74,13 @@ def node(monkeypatch, tmp_path):
     ("size", "neighbour"),
     [(60, {"claim": 61}), (60, {"claim": 58}), (85, {"claim": 83}), (70, {}), (80, {"claim": 9, "is_server": True})],
 )
-def test_a_runaway_dies_before_a_larger_neighbour(node, claim, size, neighbour):
+def test_runaway_job_is_the_oom_victim_instead_of_a_larger_steady_job(node, claim, size, neighbour):
     node.start("neighbour", size, **neighbour)
     node.start("runaway", 1, 99 - size, claim=claim)
     assert node.victim() == "runaway"
 
 
-def test_a_leak_outside_shoal_raises_no_score(node):
+def test_memory_leak_outside_any_job_does_not_raise_the_oom_score_of_jobs(node):
     node.start("steady", 20)
     node.start("after a peak", 30, 10, claim=10)
     node.resize("notebook", 30, 50, 68)
@@ -88,12 +88,12 @@ def test_a_leak_outside_shoal_raises_no_score(node):
     assert (node.score("steady"), node.score("after a peak"), node.victim()) == (USUAL, USUAL, "notebook")
 
 
-def test_the_allowance_does_not_depend_on_when_the_job_was_measured(node):
+def test_job_that_is_already_large_at_its_first_measurement_keeps_the_default_oom_score(node):
     node.start("sudden", 76)
     assert node.score("sudden") == USUAL
 
 
-def test_on_a_full_node_a_job_may_keep_what_it_has_held_for_ten_minutes(node):
+def test_oom_score_on_a_full_node_returns_to_default_after_ten_minutes_without_growth(node):
     node.outside = 80
     node.start("job", 10)
     node.resize("job", 10.1, 10, seconds=295)
@@ -105,19 +105,19 @@ def test_on_a_full_node_a_job_may_keep_what_it_has_held_for_ten_minutes(node):
 
 
 @pytest.mark.parametrize(("claim", "sizes"), [(0, (10, 10.3, 10.6, 10.9)), (0, (15, 1, 1, 15)), (5, (10, 10, 10))])
-def test_time_excuses_no_slow_leak_no_earlier_peak_and_no_overrun_of_a_claim(node, claim, sizes):
+def test_oom_score_stays_high_for_a_slow_leak_a_repeated_peak_or_an_exceeded_claim(node, claim, sizes):
     node.outside = 80
     node.start("job", claim=claim)
     node.resize("job", *sizes, seconds=400)
     assert node.score("job") > 900
 
 
-def test_the_cache_of_zfs_is_the_hosts_in_lxc(node):
+def test_host_zfs_cache_does_not_count_as_available_memory_inside_lxc(node):
     node.zfs, node.mounts = 80, "9 8 0:40 /proc/meminfo /proc/meminfo rw - fuse.lxcfs lxcfs rw\n"
     assert read_node_memory().available_mb == 20_000
 
 
-def test_the_cache_of_zfs_is_available(node):
+def test_zfs_cache_counts_as_available_memory_for_the_oom_score(node):
     node.zfs = 80
     node.start("job", 15)
     assert node.score("job") == USUAL
@@ -155,14 +155,14 @@ def test_the_limit_of_a_container_is_the_memory_of_the_node(node, tmp_path, own,
     assert memory.read_node_memory() == expected
 
 
-def test_a_leak_in_each_epoch_is_not_forgiven(node):
+def test_job_that_leaks_memory_every_15_minutes_becomes_the_oom_victim(node):
     node.sizes["honest"] = 70
     node.start("training")
     node.resize("training", *range(5, 29, 2), seconds=900)
     assert node.victim() == "training"
 
 
-def test_each_process_gets_its_own_score_back(node):
+def test_reset_restores_the_original_oom_score_of_each_process(node):
     scores = OomScoreAdjuster()
     node.scores.update(browser=300, ray=1000)
     for score in (1000, 800):
@@ -191,7 +191,9 @@ def test_each_process_gets_its_own_score_back(node):
         (0, 99, 0, 0, ""),
     ],
 )
-def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
+def test_memory_overuse_warning_depends_on_claim_size_exit_code_and_recent_oom_kill(
+    node, claim, size, code, seconds_after_kill, warning
+):
     node.start("job", size, claim=claim)
     node.kills += 1
     node.wait(seconds_after_kill)
@@ -214,7 +216,7 @@ def test_a_growing_job_is_measured_with_a_hundredth_of_a_core_at_most():
     assert measurements(lambda _: 500, cpu_s=0.5, seconds=110) == [2, 52, 102]
 
 
-def test_a_steady_job_is_measured_seldom_until_it_changes():
+def test_job_memory_is_measured_rarely_until_its_size_changes():
     times = measurements(lambda _: 50_000, cpu_s=0.02, seconds=99, size_at=lambda now: 100 if now < 50 else 200)
     assert times == [2, 4, 44, 50, 52, 92]
 
@@ -225,5 +227,5 @@ def test_a_large_job_is_measured_whenever_a_third_of_the_available_memory_has_go
     assert times[-1] > 91
 
 
-def test_a_restless_neighbour_cannot_make_a_keeper_measure_all_the_time():
+def test_fluctuating_free_memory_does_not_cause_constant_job_measurements():
     assert len(measurements(lambda now: 500 if int(now) % 2 else 2000, cpu_s=0.1, seconds=1000)) < 220

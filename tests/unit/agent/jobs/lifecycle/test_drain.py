@@ -24,7 +24,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
         pytest.param({"is_opaque": True}, 60, False, id="on a Mac, kept alive"),
     ],
 )
-def test_only_an_idle_connection_has_no_request(facts, idle_s, counts):
+def test_connection_counts_as_having_a_request_in_flight_unless_it_is_idle(facts, idle_s, counts):
     assert has_request_in_flight(sockets.ServedConnection(peer_port=1, **facts), idle_s) == counts
 
 
@@ -39,7 +39,7 @@ def ends():
 
 
 @on_linux
-def test_the_kernel_tells_who_has_spoken_last(ends):
+def test_kernel_socket_info_shows_whether_client_or_server_sent_last(ends):
     port, caller, server = ends
 
     def after(sender, receiver):
@@ -59,7 +59,7 @@ def test_the_kernel_tells_who_has_spoken_last(ends):
 
 
 @on_linux
-def test_without_sock_diag_each_connection_counts(ends, monkeypatch):
+def test_without_sock_diag_an_open_connection_counts_as_a_request_in_flight(ends, monkeypatch):
     monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
     assert [has_request_in_flight(each, 90) for each in sockets.connections_to_port(ends[0])] == [True]
 

@@ -28,11 +28,11 @@ def test_no_job_gets_the_port_of_a_worker_that_does_not_listen_yet():
     assert second.find_free_port(0) == port
 
 
-def test_a_range_is_read_as_firewalls_write_it():
+def test_port_range_is_parsed_with_a_dash_or_a_colon():
     assert {parse_port_range(typed) for typed in ("8000-8009", "8000:8009", " 8000 - 8009 ")} == {(8000, 8009)}
 
 
 @pytest.mark.parametrize("typed", ["", 8000, "9000-8000", "80-90", "8000-70000", [8000, 8009]])
-def test_anything_else_is_refused(typed):
+def test_malformed_reversed_or_out_of_bounds_port_range_is_rejected(typed):
     with pytest.raises(ValueRefused, match="a range of ports"):
         parse_port_range(typed)

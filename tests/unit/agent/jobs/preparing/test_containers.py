@@ -64,7 +64,7 @@ def composed(tmp_path, monkeypatch):
         ("timeout 1h docker run image", "--init"),
     ],
 )
-def test_a_mistake_in_a_worker_gives_one_warning(composed, text, wanted):
+def test_misconfigured_docker_run_in_a_worker_gives_exactly_one_warning(composed, text, wanted):
     (warning,) = composed(text, publish="chat").warnings
     assert wanted in warning
 
@@ -84,16 +84,16 @@ def test_a_mistake_in_a_worker_gives_one_warning(composed, text, wanted):
         "echo docker run --gpus all image\ndocker build . # docker run -d\n",
     ],
 )
-def test_a_sound_worker_gives_none(composed, text):
+def test_correct_container_command_in_a_worker_gives_no_warning(composed, text):
     assert composed(text, publish="chat").warnings == []
 
 
-def test_a_batch_job_may_start_a_service_but_not_on_its_gpu(composed):
+def test_detached_container_in_a_batch_job_gives_a_warning_only_if_it_uses_gpus(composed):
     assert composed("docker run -d -p 5432:5432 postgres\n").warnings == []
     assert "remove -d" in composed(f"docker run -d --gpus all {PASSED} image").warnings[0]
 
 
-def test_python_warns_only_of_all_gpus(composed):
+def test_python_api_gets_only_the_container_warning_about_gpus_all(composed):
     made = composed("docker run --gpus all image\ndocker run --gpus 1 -d -p 80:80 image\n", publish="chat")
     assert (len(made.warnings), made.python_warnings) == (5, made.warnings[:1])
     made = composed("docker run --init -u $(id | cut -c5-8) --gpus all image\n")

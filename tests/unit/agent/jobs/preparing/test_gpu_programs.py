@@ -60,7 +60,7 @@ def job(tmp_path):
         ("#SBATCH -c 1\npython -c '\"SLURM_STEP_ID\" in os.environ'\n", {}, "SLURM_STEP_ID will not be set"),
     ],
 )
-def test_what_cannot_work_gives_a_warning(job, text, options, warning):
+def test_inference_server_command_with_unsuitable_gpu_options_gives_a_warning(job, text, options, warning):
     assert warning in job(text, **options)[1]
 
 
@@ -81,7 +81,7 @@ def test_what_cannot_work_gives_a_warning(job, text, options, warning):
         ("#SBATCH -c 1\nsrun a 'b&c' 2>&1 && srun d &>log\n", {}),
     ],
 )
-def test_what_works_gives_none(job, text, options):
+def test_inference_server_command_with_suitable_gpu_options_gives_no_warning(job, text, options):
     assert job(text, **options)[1] == ""
 
 
@@ -95,7 +95,7 @@ def test_what_works_gives_none(job, text, options):
         {"rules": {"anti_affinity": {"label": "rack"}}, "strategy": "strict_pack"},
     ],
 )
-def test_copies_that_may_share_one_of_a_scripts_nodes_get_only_a_printed_warning(tmp_path, options):
+def test_multi_node_sbatch_script_without_strict_spread_warns_only_on_the_command_line(tmp_path, options):
     (tmp_path / "job").write_text("#!/bin/bash\n#SBATCH --nodes=2\n")
     made = build_submission(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
     assert made.warnings == ["./job asks for 2 nodes, but its copies may share a node; use --strategy strict_spread"]
@@ -113,7 +113,7 @@ def test_copies_that_may_share_one_of_a_scripts_nodes_get_only_a_printed_warning
         "python -m torch.distributed.run --standalone train.py",
     ],
 )
-def test_distributed_copies_that_would_train_alone_give_a_warning(job, text):
+def test_distributed_job_whose_launcher_would_train_each_copy_separately_gives_a_warning(job, text):
     assert "each copy trains alone" in job(text, copies=2, distributed=True)[1]
     assert job(text, copies=2)[1] == job(text, distributed=True)[1] == ""
 
@@ -130,7 +130,7 @@ def test_distributed_copies_that_would_train_alone_give_a_warning(job, text):
         "pip install deepspeed -q\necho deepspeed train.py\npython train.py  # torchrun --standalone\n",
     ],
 )
-def test_distributed_copies_that_meet_give_none(job, text):
+def test_distributed_job_whose_copies_train_together_gives_no_warning(job, text):
     assert job(text, copies=2, distributed=True)[1] == ""
 
 
@@ -162,7 +162,7 @@ def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command
     assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
 
 
-def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
+def test_warning_that_copies_train_separately_is_omitted_from_python_warnings():
     made = build_submission(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
     assert (len(made.warnings), made.python_warnings) == (1, [])
 
@@ -180,7 +180,7 @@ def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
         ("#SBATCH --gpus=a100:2\n", {"node": "old"}, None),
     ],
 )
-def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, requirement):
+def test_known_gpu_program_narrows_the_gpu_requirement_unless_the_user_chose_gpus(job, text, options, requirement):
     assert job(text, **options)[0] == requirement
 
 
@@ -192,7 +192,7 @@ def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, r
         ("a100-sxm4-40gb-mig-1g-5gb", "1g.5gb a100_1g.5gb", "a100"),
     ],
 )
-def test_a_type_of_slurm_matches_whole_words(model, types, others):
+def test_slurm_gpu_type_matches_only_whole_words_of_the_model_name(model, types, others):
     assert [each for each in f"{types} {others}".split() if model_matches_name(model, each)] == types.split()
 
 
@@ -209,7 +209,7 @@ def test_a_type_of_slurm_matches_whole_words(model, types, others):
         ("cuda>=13.0, cpu_count>=128, gpu[compute>=809]", {"gpus": 1}, ""),
     ],
 )
-def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
+def test_gpu_requirement_without_a_gpu_count_gives_a_hint_but_no_warning(require, options, hint):
     made = build_submission(Cluster(), JobOptions(command=["true"], require=require, **options))
     assert [hint in text for text in gpu_hints_for_job(made.batch.spec.request)] == ([True] if hint else [])
     assert not made.warnings

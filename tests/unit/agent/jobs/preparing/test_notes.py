@@ -28,11 +28,11 @@ def note_of(command, **options):
         (["train --token=secret {}"], "train --token=..."),
     ],
 )
-def test_a_note_has_no_value_of_a_variable(command, note):
+def test_public_job_description_hides_the_values_of_variable_assignments(command, note):
     assert note_of(command) == note
 
 
-def test_a_program_that_the_job_will_find_keeps_its_name(tmp_path):
+def test_program_name_with_an_equals_sign_is_not_masked_if_the_file_exists(tmp_path):
     (tmp_path / "lr=0.1").mkdir()
     (tmp_path / "lr=0.1/n=1.sh").touch()
     assert note_of(["lr=0.1/n=1.sh"], cwd=tmp_path) == "n=1.sh"

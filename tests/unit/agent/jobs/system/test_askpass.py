@@ -10,7 +10,7 @@ from shoal.agent.jobs.system import ssh
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("has_memfd", [True, False])
-def test_it_runs_and_has_no_file(has_memfd, monkeypatch, tmp_path):
+def test_askpass_script_exits_with_1_and_leaves_no_temporary_file(has_memfd, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     if not has_memfd:  # as in conda's Python
         monkeypatch.delattr(os, "memfd_create", raising=False)

@@ -51,13 +51,13 @@ def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
         ({"status": b"SigBlk:\t2\nSigCgt:\t2", "wchan": b"do_wait"}, False),
     ],
 )
-def test_a_signal_is_expected_by_a_handler_or_by_sigwait(monkeypatch, files, is_expected):
+def test_process_counts_as_expecting_a_signal_if_it_catches_blocks_or_waits_for_it(monkeypatch, files, is_expected):
     monkeypatch.setattr(processes, "read_proc_file", lambda _, name: files.get(name, b""))
     assert processes.handles_or_awaits_signal(7, signal.SIGHUP) == is_expected
 
 
 @pytest.mark.parametrize(("line", "launchers"), [(b"python /opt/bin/mamba run train", [7]), (b"python -m mamba", [])])
-def test_a_model_called_mamba_is_no_launcher(monkeypatch, line, launchers):
+def test_mamba_run_is_detected_as_a_launcher_but_python_m_mamba_is_not(monkeypatch, line, launchers):
     files = {"comm": b"python", "cmdline": line.replace(b" ", b"\0")}
     monkeypatch.setattr(processes, "read_proc_file", lambda _, name: files.get(name, b""))
     assert [

@@ -33,7 +33,7 @@ def available_gib(claims):
     return claims.accounting.stock.pools["memory"].available / GIB
 
 
-async def test_memory_that_a_claim_uses_counts_once_also_after_a_restart(machine_with, tmp_path):
+async def test_claimed_memory_in_use_is_subtracted_only_once_even_after_a_restart(machine_with, tmp_path):
     machine, state = machine_with(0, {"ram_mb": 64 * GIB}), StateDirectory(tmp_path / "state")
     machine.free_mb = 54 * GIB
     claims = ClaimManager(state, Clock(), machine)
@@ -46,7 +46,7 @@ async def test_memory_that_a_claim_uses_counts_once_also_after_a_restart(machine
     state.close()
 
 
-async def test_the_owner_keeps_amounts_and_gpus_back(machine_with):
+async def test_cpus_memory_and_gpus_reserved_in_the_configuration_cannot_be_claimed(machine_with):
     offer = CapacitySettings(reserved={"cpus": 2000, "memory": 8 * GIB}, reserved_gpus=(0,))
     claims = ClaimManager(None, Clock(), machine_with(2, {"cpu_count": 8, "ram_mb": 33 * GIB}), offer)
     for too_much in ({"cpus_milli": 6001}, {"memory_mb": 24 * GIB + 1}, {"gpu_milli": 2000}):
@@ -57,7 +57,7 @@ async def test_the_owner_keeps_amounts_and_gpus_back(machine_with):
 
 
 @pytest.mark.parametrize(("before", "after"), [(CARD, SLICE), (SLICE, CARD)], ids=["divided", "joined"])
-async def test_a_card_and_its_slices_are_never_both_held(machine_with, before, after):
+async def test_gpu_and_its_mig_slices_are_never_claimed_at_the_same_time(machine_with, before, after):
     machine, lost = machine_with([before]), []
     claims = ClaimManager(None, Clock(), machine)
     claims.on_claim_lost = lost.append
@@ -70,7 +70,7 @@ async def test_a_card_and_its_slices_are_never_both_held(machine_with, before, a
     assert (lost, claims.notices.receive_nowait()) == (["a"], ("n", "a"))
 
 
-async def test_others_hear_only_of_changes_that_matter(machine_with):
+async def test_usage_is_published_only_on_significant_changes(machine_with):
     machine, told = machine_with([CARD], {"ram_mb": 64 * GIB}), []
     claims = ClaimManager(None, Clock(), machine)
     claims.on_usage_changed = lambda usage: told.append(usage.gpus[0].foreign_mb)
@@ -80,14 +80,16 @@ async def test_others_hear_only_of_changes_that_matter(machine_with):
     assert told == [4, 8000, 8200, 0], "8192 MiB is where this card becomes busy"
 
 
-async def test_a_node_without_gpus_or_claims_has_nothing_to_tell(machine_with):
+async def test_node_without_gpus_or_claims_publishes_no_usage_update(machine_with):
     claims = ClaimManager(None, Clock(), machine_with(0, {"ram_mb": 64 * GIB, "cpu_count": 8}))
     claims.refresh()
     assert claims.usage.serial == 0
 
 
 @pytest.mark.parametrize("senders", [0, 99])
-async def test_the_first_change_is_sent_at_once_and_the_last_after_a_pause(nursery, autojump_clock, senders):
+async def test_first_usage_change_is_published_at_once_and_later_changes_are_coalesced(
+    nursery, autojump_clock, senders
+):
     sent = []
     publisher = UsagePublisher(
         lambda data: sent.append((trio.current_time(), decode_usage(data)["usage"].serial)), lambda: senders
@@ -100,7 +102,7 @@ async def test_the_first_change_is_sent_at_once_and_the_last_after_a_pause(nurse
     assert sent == [(0, 1), (pytest.approx(publish_interval_seconds(senders)), 3)]
 
 
-def test_memory_that_a_neighbours_job_uses_counts_once_also_if_it_came_first(machine_with):
+def test_memory_used_by_another_agents_job_on_the_same_machine_is_subtracted_only_once(machine_with):
     machine = machine_with(0, {"ram_mb": 64 * GIB})
     machine.free_mb = 24 * GIB
     claims = ClaimManager(None, Clock(), machine)

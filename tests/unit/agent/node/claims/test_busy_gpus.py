@@ -72,7 +72,7 @@ BUSY = {
 
 
 @pytest.mark.parametrize("name", [*FREE, *BUSY])
-def test_free_is_what_a_user_would_call_free(name):
+def test_typical_gpu_usage_patterns_are_classified_as_free_or_busy(name):
     assert state((FREE | BUSY)[name]) == ("free" if name in FREE else "busy")
 
 
@@ -84,24 +84,26 @@ def states(*steps):
     return [state(gpu, now, claims, accounting) for now, gpu, *claims in steps]
 
 
-def test_a_pause_frees_no_gpu_and_the_end_of_the_job_does_at_once():
+def test_gpu_stays_busy_during_a_short_idle_period_but_is_free_once_the_process_exits():
     pause = (0, WORKS), (1000, RESTS), (999 + PAUSE_SECONDS, RESTS)
     assert states(*pause, (1200, WORKS), (1300, RESTS)) == ["busy"] * 5
     assert states(*pause, (1000 + PAUSE_SECONDS, RESTS))[-1] == "free"
     assert states(*pause[:2], (1001, device(LARGE, 95)))[-1] == "free"
 
 
-def test_the_last_load_of_a_claim_is_not_blamed_on_a_process_that_rests():
+def test_gpu_load_just_after_a_claim_ends_is_not_attributed_to_an_idle_process():
     ended = (0, RESTS), (1, WORKS, JOB), (100, WORKS)
     assert states(*ended, (105, RESTS), (200, RESTS)) == ["free", "claimed", "free", "free", "free"]
     assert states(*ended, (100 + SETTLE_SECONDS, WORKS))[-1] == "busy"
 
 
-def test_a_short_claim_does_not_hide_work_that_was_there_before_it():
+def test_gpu_that_was_busy_before_a_short_claim_is_busy_again_afterwards():
     assert states((0, WORKS), (1, WORKS, JOB), (500, WORKS)) == ["busy", "claimed", "busy"]
 
 
-async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machine_with, nursery, autojump_clock):
+async def test_gpu_is_published_as_idle_after_the_timeout_without_a_new_measurement(
+    machine_with, nursery, autojump_clock
+):
     machine, told = machine_with([WORKS]), []
     claims = ClaimManager(None, Clock(), machine)
     claims.now, claims.on_usage_changed = trio.current_time, lambda usage: told.append(usage.gpus[0].is_computing)
@@ -114,7 +116,7 @@ async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machi
     assert told == [True, False]
 
 
-def test_the_only_gpu_of_a_node_keeps_its_row_when_it_is_lost():
+def test_only_gpu_of_a_node_is_listed_as_faulty_when_it_is_lost():
     accounting, lost = (
         ResourceAccounting(CapacitySettings()),
         GpuDevice(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True),

@@ -60,7 +60,7 @@ def asked(claim_id="a", memory_mb=0, any_gpus=0, gpus=(), **fields):
     return ClaimRequest(**{"claim_id": claim_id, "holder": "n1", "uid": 0, "ttl": 60.0, "demand": demand, **fields})
 
 
-async def test_a_claim_outlives_the_agent_but_not_the_machines_run(machine, claims, state, times):
+async def test_claim_survives_an_agent_restart_but_not_a_reboot(machine, claims, state, times):
     claim = await claims.one(asked(memory_mb=100, any_gpus=1))
     times.now = 10.0
     again = SingleClaims(state, times.clock(), machine)
@@ -72,7 +72,7 @@ async def test_a_claim_outlives_the_agent_but_not_the_machines_run(machine, clai
 
 
 @pytest.mark.parametrize("years", [50, -5])
-async def test_a_claim_outlives_a_wall_clock_that_was_set(machine, claims, state, times, years):
+async def test_claim_keeps_its_remaining_time_after_a_wall_clock_jump(machine, claims, state, times, years):
     """A machine without a clock battery starts in 1970. NTP then sets its clock while a GPU is claimed."""
     await claims.one(asked(any_gpus=1))
     times.now = 10.0
@@ -83,14 +83,14 @@ async def test_a_claim_outlives_a_wall_clock_that_was_set(machine, claims, state
         await again.one(asked("b", any_gpus=1))
 
 
-async def test_a_node_may_refuse_new_claims_but_not_repeated_ones(claims):
+async def test_cordoned_node_refuses_new_claims_but_accepts_a_repeated_request(claims):
     await claims.one(asked("a", memory_mb=100))
     with pytest.raises(ClaimDenied, match="cordoned"):
         await claims.one(asked("b", memory_mb=100), lambda: "cordoned")
     assert (await claims.one(asked("a", memory_mb=100), lambda: "cordoned")).claim_id == "a"
 
 
-async def test_two_that_want_the_same_at_once(claims):
+async def test_only_one_of_several_concurrent_claims_for_the_same_gpu_is_granted(claims):
     got = []
 
     async def want(claim_id):
@@ -105,7 +105,7 @@ async def test_two_that_want_the_same_at_once(claims):
     assert sorted(got)[:1] + sorted(got)[1:].count("denied") * ["denied"] == [min(got), *["denied"] * 3]
 
 
-async def test_claims_that_wait_for_the_disk_are_written_together(claims, state, monkeypatch):
+async def test_concurrent_claims_are_batched_into_at_most_two_disk_writes(claims, state, monkeypatch):
     writes = []
     save = state.save
     monkeypatch.setattr(state, "save", lambda name, value, _: (writes.append(len(value["claims"])), save(name, value)))
@@ -116,7 +116,7 @@ async def test_claims_that_wait_for_the_disk_are_written_together(claims, state,
     assert writes[-1] == 20
 
 
-async def test_what_the_disk_refuses_is_not_granted(claims, state, monkeypatch):
+async def test_claim_is_not_granted_if_the_disk_write_fails(claims, state, monkeypatch):
     def refuse(*_):
         raise StateUnusable("claims.json", "No space left on device", errno.ENOSPC)
 
@@ -172,7 +172,7 @@ def disk(state, monkeypatch):
     return disk
 
 
-async def test_a_release_that_the_disk_refuses_is_written_when_it_can_be(claims, disk, nursery):
+async def test_release_on_a_full_disk_is_stored_once_there_is_space(claims, disk, nursery):
     nursery.start_soon(claims.run)
     for claim_id in "ab":
         await claims.one(asked(claim_id, ttl=1e6))
@@ -187,7 +187,7 @@ async def test_a_release_that_the_disk_refuses_is_written_when_it_can_be(claims,
     await disk.until(lambda: disk.stored == ())
 
 
-async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, nursery):
+async def test_grant_rolled_back_after_a_cancel_is_removed_from_disk(claims, disk, nursery):
     """A write already included this grant when its caller was cancelled."""
     nursery.start_soon(claims.run)
     disk.turn = threading.Semaphore(0)
@@ -207,7 +207,7 @@ async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, n
     assert [claim.claim_id for claim in claims.ledger] == ["a", "b"]
 
 
-async def test_time_ends_a_claim_and_a_renewal_keeps_it(machine, nursery, autojump_clock):
+async def test_renewal_extends_a_claim_which_expires_once_renewals_stop(machine, nursery, autojump_clock):
     claims = SingleClaims(None, Clock(lambda: 1e9, trio.current_time), machine)
     nursery.start_soon(claims.run)
     ended = trio.Event()
@@ -223,13 +223,13 @@ async def test_time_ends_a_claim_and_a_renewal_keeps_it(machine, nursery, autoju
 
 
 @pytest.mark.parametrize("value", [7, {}, {"claims": [{}], "fence": 1, "boot": "boot 1"}, {"claims": 7}])
-async def test_a_ledger_that_makes_no_sense_is_set_aside(machine, state, times, value):
+async def test_malformed_claims_file_is_ignored_with_a_warning(machine, state, times, value):
     state.save("claims", value)
     assert list(ClaimManager(state, times.clock(), machine).ledger) == []
     assert any(event.startswith("state.") for event, _ in state.warnings)
 
 
-async def test_no_clock_makes_a_claim_longer_than_it_was_granted_for(machine, claims, state, times):
+async def test_restored_claim_never_has_more_time_left_than_its_ttl(machine, claims, state, times):
     times.now = 1000.0
     await claims.one(asked(ttl=60.0))
     times.now = 0.0
@@ -237,7 +237,7 @@ async def test_no_clock_makes_a_claim_longer_than_it_was_granted_for(machine, cl
     assert [again.seconds_left(claim) for claim in again.ledger] == [60.0]
 
 
-async def test_a_claim_that_is_over_is_told_wherever_that_is_found(claims, times):
+async def test_expiry_noticed_during_a_grant_or_renewal_is_logged(claims, times):
     await claims.one(asked("a", memory_mb=100))
     told = []
     claims.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
@@ -252,7 +252,7 @@ async def test_a_claim_that_is_over_is_told_wherever_that_is_found(claims, times
     assert [line["event"] for line in lines] == ["claim.expired"]
 
 
-async def test_what_became_of_claims_is_counted(claims, times):
+async def test_granted_denied_released_and_expired_claims_are_counted(claims, times):
     for name in "abc":
         await claims.one(asked(name, any_gpus=0, ttl=10.0))
     await claims.one(asked("a", ttl=10.0))
@@ -318,7 +318,9 @@ async def test_a_renewal_that_waits_for_the_disk_does_not_undo_a_cancellation(cl
 
 @pytest.mark.parametrize("stored", [*itertools.product([False, True], repeat=3)], ids=str)
 @pytest.mark.parametrize("calls", [*itertools.product(["claim", "renew"], repeat=2)], ids="-".join)
-async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeypatch, calls, stored):
+async def test_ledger_matches_the_last_successful_response_of_overlapping_calls(
+    claims, state, monkeypatch, calls, stored
+):
     """Each call begins during the write of the one before. Without any answer, nothing stays reserved."""
     answers, begun, results = [], threading.Semaphore(0), queue.Queue()
 
@@ -346,7 +348,9 @@ async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeyp
 
 
 @pytest.mark.parametrize("was_granted", [False, True])
-async def test_a_claim_that_is_cancelled_during_its_own_write_changes_nothing(claims, state, monkeypatch, was_granted):
+async def test_request_cancelled_during_its_disk_write_leaves_the_ledger_unchanged(
+    claims, state, monkeypatch, was_granted
+):
     before = [await claims.one(asked())] if was_granted else []
     with trio.CancelScope() as scope:
         monkeypatch.setattr(state, "save", lambda *_: trio.from_thread.run_sync(scope.cancel))
@@ -355,7 +359,7 @@ async def test_a_claim_that_is_cancelled_during_its_own_write_changes_nothing(cl
 
 
 @pytest.mark.parametrize("left", ["an older file", "an empty file"])
-async def test_fences_keep_growing_after_a_loss_of_power(tmp_path, times, machine, left):
+async def test_fencing_tokens_keep_increasing_after_a_power_loss(tmp_path, times, machine, left):
     """The file of the claims is not synced, so the disk may have any earlier state of it."""
     state = StateDirectory(tmp_path / "new")
     claims = SingleClaims(state, times.clock(), machine)

@@ -41,21 +41,21 @@ A, B = share(1, 36_000), share(2, 36_000)
 
 
 @pytest.mark.parametrize("is_still_listed", [True, False])
-def test_memory_that_an_ended_job_frees_late_does_not_stay_foreign(is_still_listed):
+def test_gpu_memory_of_an_ended_job_counts_as_unclaimed_only_until_it_is_freed(is_still_listed):
     card, short, long = Card(), process(1, 35_000, below=A), process(2, 35_000, below=B)
     assert card.see([A, B], short, long) == 0
     assert (card.see([B], short, long) if is_still_listed else card.see([B], long, unlisted=35_000)) >= 34_000
     assert card.see([B], long) == 0
 
 
-def test_a_colleague_s_memory_is_foreign_while_it_is_there():
+def test_gpu_memory_of_another_users_process_counts_as_unclaimed_while_it_runs():
     card, colleague, job = Card(), process(7, 5000, BOB), process(1, 20_000, below=A)
     assert [card.see([], colleague), card.see([A], colleague, job), card.see([A], job)] == [5000, 5000, 0]
     assert card.see([A], job, process(8, 9000, BOB)) == 9000
     assert card.owners.peak_mb(A) == 20_000
 
 
-def test_a_job_s_excess_does_not_hide_in_another_claim():
+def test_gpu_memory_beyond_a_jobs_claim_is_not_charged_to_another_claim():
     card = Card()
     assert card.see([A, B], process(1, 30_000, below=A), process(3, 20_000, below=A)) == 14_000
     card.see([A, B], process(1, 1000, below=A))
@@ -63,24 +63,24 @@ def test_a_job_s_excess_does_not_hide_in_another_claim():
 
 
 @pytest.mark.parametrize(("uid", "peak"), [(0, 30_000), (None, 30_000), (OLLAMA, None)])
-def test_a_container_or_daemon_works_for_the_claim_that_came_before_it(uid, peak):
+def test_gpu_memory_of_a_container_or_daemon_is_covered_only_by_an_earlier_claim(uid, peak):
     card = Card()
     card.see([A])
     assert (card.see([A], process(9, 30_000, uid)), card.owners.peak_mb(A)) == (0, peak)
     assert card.see([B], process(9, 30_000, uid)) == 30_000
 
 
-def test_a_desktop_belongs_to_no_claim():
+def test_gpu_memory_of_a_graphics_only_process_counts_as_unclaimed():
     assert Card().see([A], process(9, 500, computes=False)) == 500
 
 
-def test_a_restart_does_not_give_a_colleague_s_memory_to_a_claim():
+def test_gpu_memory_of_another_user_stays_unclaimed_after_an_agent_restart():
     assert Card(foreign_mb=5000).see([A], process(7, 5000, BOB), process(1, 20_000)) == 5000
 
 
 @pytest.mark.parametrize("listed", [(), (process(1, None, below=A),)])
 @pytest.mark.parametrize(("before", "used"), [(0, 30_000), (0, 50_000), (5000, 30_000), (5000, 2000), (5000, 0)])
-def test_without_sizes_the_formula_decides(listed, before, used):
+def test_unclaimed_gpu_memory_is_estimated_from_totals_when_process_sizes_are_unknown(listed, before, used):
     assert Card(before).see([A], *listed, unlisted=used) == unclaimed_use_mb(used, 36_000, before)
 
 
@@ -95,7 +95,7 @@ def test_memory_on_a_gpu_that_a_job_was_not_given_is_charged_to_that_job(gpus):
     assert (card.owners.peak_mb(stray), card.owners.stray_mb_by_gpu(stray)) == (20_000, {0: 20_000})
 
 
-def test_a_job_may_use_a_gpu_that_its_user_holds_by_hand_and_may_draw_anywhere():
+def test_job_is_not_charged_for_graphics_or_for_a_gpu_that_its_user_claimed_manually():
     card, job = Card(), attrs.evolve(B, gpus=[])
     assert card.see([A], process(2, 20_000, below=job), elsewhere=[job]) == 0
     card.see([], process(3, 30, below=job, computes=False), elsewhere=[job])
@@ -103,7 +103,7 @@ def test_a_job_may_use_a_gpu_that_its_user_holds_by_hand_and_may_draw_anywhere()
 
 
 @pytest.mark.parametrize(("is_own", "desktop_mb"), [(True, 1700), (False, 0)])
-def test_under_wsl_the_desktop_stays_known_beside_a_claim_s_process(is_own, desktop_mb):
+def test_under_wsl_desktop_gpu_memory_is_remembered_while_a_claimed_process_runs(is_own, desktop_mb):
     """Otherwise the GPU would look busy even after an eviction."""
     owners, claims = GpuMemoryAttribution(), [A] if is_own else []
     owners.record_holder_pid(A, 100)

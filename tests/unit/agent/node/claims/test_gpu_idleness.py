@@ -9,7 +9,7 @@ def gpu(percent):
     return GpuDevice(0, DeviceGroup(kind="gpu"), condition=Condition(utilisation=percent))
 
 
-def test_a_gpu_is_idle_since_its_last_work_or_its_grant():
+def test_gpu_idle_time_counts_from_its_last_activity_or_from_the_grant():
     idleness = GpuIdleTracker()
     claims = [Claim(claim_id="a", holder="n", uid=0, fence=1, ttl=60, expires_at=999, granted_at=100, gpus=[0])]
     seen = []

@@ -55,7 +55,9 @@ class Machine:
 )
 @pytest.mark.parametrize("step", ["claim", "renew", "release"])
 @pytest.mark.parametrize("has_log", [True, False], ids=["appended", "replaced"])
-async def test_no_gpu_has_two_owners_and_every_claim_ends(tmp_path, machine_with, step, kill, has_log):
+async def test_agent_kill_at_any_step_never_grants_a_gpu_twice_or_leaks_a_claim(
+    tmp_path, machine_with, step, kill, has_log
+):
     machine = Machine(tmp_path / "state", machine_with(2), has_log)
     told = {"a": await machine.claim("a")}
     machine.now, machine.kill = 10.0, kill

@@ -44,7 +44,7 @@ def ledger():
     return BookedLedger()
 
 
-def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
+def test_ledger_accounts_for_a_new_resource_kind_defined_by_a_demand_subclass(ledger):
     class WithDisk(Demand):
         sums = (("disk", 7),)
 
@@ -55,7 +55,7 @@ def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
     assert (accounting.usage.claimed, ledger.find_existing_claim(request)) == ((("disk", 7),), claim)
 
 
-def test_what_is_granted_is_reserved_until_it_ends(ledger):
+def test_granted_resources_stay_reserved_until_expiry_or_release(ledger):
     first = ledger.grant(asked("a", memory_mb=1000, any_gpus=1), gpus(2), 0.0)
     second = ledger.grant(asked("b", memory_mb=500, gpus=(1,)), gpus(2), 10.0)
     assert (first.gpus, second.gpus, ledger.claimed_mb, ledger.gpus) == ((0,), (1,), 1500, {0, 1})
@@ -125,7 +125,7 @@ def test_a_gpu_that_has_another_index_by_now_is_the_same_by_its_uuid(ledger):
         ledger.grant(asked("c", gpus=(0, "GPU-a")), MIXED, 0.0)
 
 
-def test_a_gpu_can_be_named_by_its_uuid_as_tables_shorten_it(ledger):
+def test_gpu_can_be_requested_by_an_unambiguous_uuid_prefix(ledger):
     machine = cards(**{"0123abcd-1111": 24576, "0123abcd-3333": 24576, "0123abce-2222": 24576})
     request = asked("a", gpus=("GPU-0123abce",))
     claim = ledger.grant(request, machine, 0.0)
@@ -137,7 +137,7 @@ def test_a_gpu_can_be_named_by_its_uuid_as_tables_shorten_it(ledger):
         ledger.grant(asked("c", gpus=("GPU-0",)), machine[:1], 0.0)
 
 
-def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
+def test_reused_claim_id_returns_the_same_claim_or_conflicts_if_the_request_differs(ledger):
     claim = ledger.grant(asked("a", memory_mb=100, any_gpus=1), gpus(2), 0.0)
     assert ledger.find_existing_claim(asked("a", memory_mb=100, any_gpus=1)) == claim
     assert ledger.find_existing_claim(asked("b")) is None
@@ -152,7 +152,7 @@ def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
             ledger.find_existing_claim(asked("a", **other))
 
 
-def test_a_hold_is_short_until_it_is_renewed(ledger):
+def test_provisional_hold_gets_its_full_ttl_only_at_the_first_renewal(ledger):
     held = ledger.grant(asked("a", hold=True, ttl=600.0), (), 0.0)
     assert (held.is_held, held.expires_at) == (True, HOLD_SECONDS)
     lease = ledger.renew("a", None, 5.0)
@@ -162,7 +162,7 @@ def test_a_hold_is_short_until_it_is_renewed(ledger):
     assert ledger.renew("a", None, 40.0) is None
 
 
-def test_a_renewal_without_a_time_is_bounded_and_ends_no_claim_earlier(ledger):
+def test_renewal_without_a_ttl_is_capped_but_never_shortens_the_claim(ledger):
     ledger.grant(asked("a", ttl=600.0), (), 0.0)
     assert ledger.renew("a", None, 10.0, max_ttl=100.0).expires_at == 600.0
     assert ledger.renew("a", None, 550.0, max_ttl=100.0).expires_at == 650.0
@@ -188,7 +188,7 @@ def test_the_ledger_has_a_size_limit(ledger):
     ledger.grant(asked("again", uid=0), (), 0.0)
 
 
-def test_what_could_not_be_stored_is_taken_back(ledger):
+def test_roll_back_undoes_a_grant_or_a_renewal(ledger):
     claim = ledger.grant(asked("a", gpus=(0,)), gpus(1), 0.0)
     ledger.roll_back(claim, None)
     assert (len(ledger), ledger.gpus) == (0, set())
@@ -198,7 +198,7 @@ def test_what_could_not_be_stored_is_taken_back(ledger):
     assert ledger.get("a") == claim
 
 
-def test_a_grant_that_has_ended_is_not_taken_for_a_later_one_with_its_id(ledger):
+def test_rolling_back_a_released_grant_leaves_a_later_claim_with_the_same_id(ledger):
     first = ledger.grant(asked("a"), (), 0.0)
     ledger.release("a")
     second = ledger.grant(asked("a"), (), 0.0)

@@ -87,7 +87,7 @@ def box(machine_with):
 
 
 @pytest.mark.parametrize("other", [{"user": "robert"}, {"worker": "embed"}, {"worker": "", "note": "x", "time_s": 1}])
-async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other):
+async def test_gpu_of_a_crashed_worker_is_reserved_for_its_replacement(box, other):
     await box.end(await box.serve())
     with pytest.raises(ClaimDenied, match="replacement of the worker chat of ann"):
         await box.start(**other)
@@ -95,14 +95,14 @@ async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other
     assert (await box.start(note="another note")).gpus == (0,)
 
 
-async def test_a_replacement_that_names_no_worker_is_known_by_its_request(box):
+async def test_replacement_without_a_service_name_is_recognized_by_an_identical_request(box):
     await box.end(await box.serve(worker=""))
     with pytest.raises(ClaimDenied):
         await box.start(worker="", gpus=0.5)
     assert await box.start(worker="")
 
 
-async def test_room_is_kept_only_for_seconds(box):
+async def test_reservation_for_a_crashed_workers_replacement_expires_after_seconds(box):
     await box.end(await box.serve())
     assert not box.after(KEEP_SECONDS - 1).wait().grantable
     assert box.after(1).wait().grantable
@@ -111,13 +111,13 @@ async def test_room_is_kept_only_for_seconds(box):
 @pytest.mark.parametrize(
     ("other", "kept"), [({}, ()), ({"user": "robert"}, (0,)), ({"labels": {"shoal.health": "silent"}}, (0,))]
 )
-async def test_a_sound_replacement_elsewhere_frees_the_room(box, other, kept):
+async def test_healthy_replacement_on_another_node_releases_the_reserved_gpu(box, other, kept):
     await box.end(await box.serve())
     box.elsewhere = [published(claim_id="other", **other)]
     assert box.after(1).kept == kept
 
 
-async def test_workers_that_crash_together_keep_their_room_while_they_are_still_listed(machine_with):
+async def test_gpus_of_workers_that_crash_together_stay_reserved_while_still_listed(machine_with):
     box = Box(machine_with(2))
     workers, box.supervisors = [await box.serve(), await box.serve()], [published(labels={"count": 2})]
     box.elsewhere = [published(claim_id=worker.claim_id) for worker in workers]
@@ -126,20 +126,20 @@ async def test_workers_that_crash_together_keep_their_room_while_they_are_still_
     assert box.kept == (0, 1)
 
 
-async def test_nothing_is_kept_for_the_supervisor_of_another_user(box):
+async def test_crashed_workers_gpu_is_not_reserved_if_only_another_user_has_a_supervisor(box):
     box.supervisors = [published("robert", labels={"count": 1})]
     await box.end(await box.serve())
     assert not box.kept
 
 
-async def test_a_surplus_by_the_newest_count_leaves_its_room(box):
+async def test_gpu_of_a_worker_stopped_by_a_scale_down_is_not_reserved(box):
     box.supervisors = [published(labels={"count": count, "shoal.revision": n}) for n, count in enumerate((2, 1))]
     box.elsewhere = [published(claim_id="other")]
     await box.end(await box.serve(), cancel=True)
     assert not box.kept
 
 
-async def test_the_room_lasts_through_updates_that_are_taken_back(box):
+async def test_gpu_stays_reserved_for_the_service_through_rolled_back_updates(box):
     old, supervisors = await box.serve(), box.supervisors
     box.wait()
     for _ in range(2):
@@ -154,14 +154,14 @@ async def test_the_room_lasts_through_updates_that_are_taken_back(box):
 
 
 @pytest.mark.parametrize(("life", "times"), [(20, 2), (YOUNG_SECONDS, 5)])
-async def test_rare_crashes_are_no_crash_loop(box, life, times):
+async def test_gpu_is_reserved_after_infrequent_crashes_but_not_in_a_crash_loop(box, life, times):
     for crash in range(5):
         worker = await box.serve()
         await box.after(life).end(worker)
         assert bool(box.kept) == (crash < times)
 
 
-async def test_restarts_do_not_stretch_a_time_limit(box):
+async def test_worker_restarts_do_not_keep_a_gpu_from_waiters_beyond_the_time_limit(box):
     worker = await box.serve(time_s=1000)
     box.wait()
     await box.after(600).end(worker, cancel=True)
@@ -170,7 +170,7 @@ async def test_restarts_do_not_stretch_a_time_limit(box):
     assert box.wait().grantable
 
 
-async def test_a_replacement_takes_nothing_else_from_a_reservation(machine_with):
+async def test_replacement_worker_cannot_take_an_extra_gpu_reserved_for_a_waiter(machine_with):
     box = Box(machine_with(2))
     worker = await box.serve(time_s=1000)
     box.wait(gpus=2)
@@ -181,7 +181,7 @@ async def test_a_replacement_takes_nothing_else_from_a_reservation(machine_with)
     assert box.kept == (1,)
 
 
-async def test_a_waiter_is_told_the_workers_that_block_it_and_reserves_nothing(machine_with):
+async def test_request_blocked_by_supervised_workers_names_them_and_reserves_no_gpu(machine_with):
     box = Box(machine_with(2))
     await box.serve()
     assert "supervised workers without a time limit: chat of ann" in box.wait(gpus=2).reason
@@ -190,7 +190,7 @@ async def test_a_waiter_is_told_the_workers_that_block_it_and_reserves_nothing(m
     assert box.after(1).kept == (1,)
 
 
-async def test_failed_gpus_come_last_for_that_service_for_a_while(machine_with):
+async def test_gpu_on_which_a_service_failed_is_temporarily_chosen_last_for_that_service(machine_with):
     box, tried = Box(machine_with(3)), []
     for _ in range(4):
         await box.end(failed := await box.start())
@@ -203,7 +203,7 @@ async def test_failed_gpus_come_last_for_that_service_for_a_while(machine_with):
 @pytest.mark.parametrize(
     ("life", "how", "next_gpu"), [(9, "crash", 1), (9, "cancel", 0), (999, "crash", 0), (999, "hang", 1)]
 )
-async def test_a_gpu_is_blamed_for_a_young_death_and_a_hang(machine_with, life, how, next_gpu):
+async def test_replacement_avoids_the_gpu_after_an_early_crash_or_a_hang(machine_with, life, how, next_gpu):
     box = Box(machine_with(2))
     worker = await box.serve()
     if how == "hang":
@@ -214,7 +214,9 @@ async def test_a_gpu_is_blamed_for_a_young_death_and_a_hang(machine_with, life, 
 
 
 @pytest.mark.parametrize(("limit", "loads", "near"), [(3600, 300, 2940), (100, 5, 50)])
-async def test_a_worker_is_near_its_limit_by_its_load_time_until_extended(machine_with, tmp_path, limit, loads, near):
+async def test_worker_near_its_time_limit_is_flagged_for_replacement_until_extended(
+    machine_with, tmp_path, limit, loads, near
+):
     box = Box(machine_with(1), StateDirectory(tmp_path / "state"))
     worker = await box.serve(loads, time_s=limit)
     box.claims.close()
@@ -226,7 +228,7 @@ async def test_a_worker_is_near_its_limit_by_its_load_time_until_extended(machin
     box.state.close()
 
 
-async def test_a_worker_is_in_trouble_while_its_own_gpu_is_faulty(machine_with):
+async def test_worker_is_flagged_for_replacement_only_while_its_own_gpu_is_faulty(machine_with):
     box = Box(machine_with(2))
     await box.serve()
     sound = list(box.machine.gpus)
@@ -238,7 +240,7 @@ async def test_a_worker_is_in_trouble_while_its_own_gpu_is_faulty(machine_with):
 
 
 @pytest.mark.parametrize(("labels", "shown"), [(1, "gpu"), (MAX_LABELS, None)])
-def test_trouble_is_a_label_that_never_costs_the_row(labels, shown):
+def test_replacement_reason_label_is_omitted_if_the_worker_has_the_maximum_of_labels(labels, shown):
     sections = []
     runtimes = RuntimeRegistry(sections.append)
     runtimes.register(published(claim_id="c", labels={f"k{number}": 1 for number in range(labels)}))
@@ -255,7 +257,7 @@ def stored_box(machine_with, tmp_path):
 
 
 @pytest.mark.parametrize("is_shut_down", [False, True])
-async def test_after_a_reboot_the_replacement_comes_before_a_waiter(stored_box, is_shut_down):
+async def test_after_a_reboot_a_replacement_worker_gets_the_gpu_before_a_waiting_request(stored_box, is_shut_down):
     box = stored_box
     crashed = await box.serve()
     await box.look()
@@ -270,7 +272,7 @@ async def test_after_a_reboot_the_replacement_comes_before_a_waiter(stored_box, 
     assert (await box.start()).gpus == (0,)
 
 
-async def test_after_a_reboot_the_room_is_freed_if_no_supervisor_comes_or_none_needs_it(stored_box):
+async def test_after_a_reboot_a_reserved_gpu_is_freed_if_no_supervisor_needs_it(stored_box):
     box, supervisors = stored_box, stored_box.supervisors
     await box.serve()
     await box.look()
@@ -281,13 +283,13 @@ async def test_after_a_reboot_the_room_is_freed_if_no_supervisor_comes_or_none_n
 
 
 @pytest.mark.parametrize("asked", [{"time_s": 3600}, {"user": "robert"}])
-async def test_a_reboot_keeps_nothing_for_a_worker_with_a_time_limit_or_without_a_supervisor(stored_box, asked):
+async def test_reboot_reserves_no_gpu_for_a_time_limited_or_unsupervised_worker(stored_box, asked):
     await stored_box.serve(**asked)
     await stored_box.look()
     assert stored_box.reboot().wait().grantable
 
 
-async def test_a_worker_that_has_ended_gets_no_room_from_a_restart_or_a_late_reboot(stored_box):
+async def test_exited_worker_gets_no_reservation_from_an_agent_restart_or_a_later_reboot(stored_box):
     box = stored_box
     worker = await box.serve()
     await box.look()

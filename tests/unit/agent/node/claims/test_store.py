@@ -78,7 +78,7 @@ async def test_a_repeated_release_is_known_after_a_restart(start):
     assert "b" in start().ended_ids
 
 
-async def test_the_whole_ledger_is_written_soon_and_at_the_end(start, state, log, nursery, monkeypatch):
+async def test_full_ledger_snapshot_is_written_periodically_and_on_close(start, state, log, nursery, monkeypatch):
     """Release 0.1 reads only that file."""
     monkeypatch.setattr("shoal.agent.node.claims.claim_manager._CHECK_SECONDS", 0.01)
     await grant(claims := start(), *"ab")
@@ -92,7 +92,7 @@ async def test_the_whole_ledger_is_written_soon_and_at_the_end(start, state, log
             await trio.sleep(0.01)
 
 
-async def test_the_log_of_an_earlier_file_is_not_applied(start, state, log):
+async def test_change_log_of_an_older_snapshot_is_not_replayed(start, state, log):
     """The agent was killed between the two, or an earlier release has run since."""
     await grant(claims := start(), *"ab")
     earlier = log.read_bytes()
@@ -147,14 +147,14 @@ async def test_a_loss_of_claims_pauses_grants_once_unless_the_machine_was_reboot
     assert not start(now + 500, 20.0, "next").paused_until
 
 
-async def test_a_claim_that_lost_its_gpu_does_not_come_back(start, monkeypatch):
+async def test_claim_whose_gpu_disappeared_is_not_restored_after_a_restart(start, monkeypatch):
     await grant(claims := start(), "a", gpu_milli=1000)
     monkeypatch.setattr(claims._machine, "gpu_is_gone", lambda _: True)
     claims.refresh()
     assert ids(start()) == ""
 
 
-async def test_a_full_disk_ends_no_claim_that_is_renewed(start, state, monkeypatch):
+async def test_existing_claim_can_be_renewed_on_a_full_disk(start, state, monkeypatch):
     await grant(claims := start(), "a")
     with monkeypatch.context() as patch:
         patch.setattr(state, "append_change", lambda *_: False)
@@ -167,7 +167,7 @@ async def test_a_full_disk_ends_no_claim_that_is_renewed(start, state, monkeypat
     assert [again.seconds_left(claim) for again in (claims, start()) for claim in again.ledger] == [500.0, 500.0]
 
 
-async def test_the_log_ends_with_a_reboot(start, state, log):
+async def test_change_log_is_discarded_without_a_warning_after_a_reboot(start, state, log):
     await grant(claims := start(), *"abc")
     log.write_bytes(bytes(100))
     again = start("next boot")
@@ -176,7 +176,9 @@ async def test_the_log_ends_with_a_reboot(start, state, log):
 
 
 @pytest.mark.parametrize(("then", "now", "kept"), [("1", "2", ""), ("1", "1", "ab"), ("", "1", "ab"), ("1", "", "ab")])
-async def test_claims_end_with_the_reboot_of_a_container_if_that_is_sure(start, monkeypatch, then, now, kept):
+async def test_claims_are_dropped_only_if_the_container_boot_id_is_known_to_have_changed(
+    start, monkeypatch, then, now, kept
+):
     monkeypatch.setenv("SYSTEM_BOOT_ID", then)
     await grant(start(), *"ab")
     monkeypatch.setenv("SYSTEM_BOOT_ID", now)
@@ -190,7 +192,7 @@ async def test_a_deleted_log_is_not_written_to(start, log):
     assert ids(start()) == "abc"
 
 
-async def test_a_line_that_the_disk_cuts_off_grants_nothing(start, state, monkeypatch):
+async def test_partially_written_log_entry_grants_no_claim(start, state, monkeypatch):
     await grant(claims := start(), *"ab")
     write = os.write
     with monkeypatch.context() as patch:
@@ -203,7 +205,7 @@ async def test_a_line_that_the_disk_cuts_off_grants_nothing(start, state, monkey
     assert ids(start()) == "abde"
 
 
-async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatch):
+async def test_log_appends_move_to_a_thread_after_a_disk_stall(start, state, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
     monkeypatch.setattr(store, "_preemption_count", int)
     await grant(claims := start(), *"ab")
@@ -235,7 +237,7 @@ async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypa
     assert in_file(state) == "ab"
 
 
-async def test_renewals_that_waited_for_a_thread_go_on_together(start):
+async def test_renewals_blocked_by_a_snapshot_write_resume_together(start):
     await grant(claims := start(), *(names := "abcdefghijklmnopqrst"))
     renewed, turns = [], 0
 
@@ -269,6 +271,6 @@ async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start,
     assert ids(start()) == "bc"
 
 
-async def test_without_a_boot_id_there_is_no_log(start, state, log):
+async def test_change_log_is_not_used_without_a_boot_id(start, state, log):
     await grant(start(""), *"ab")
     assert (in_file(state), log.exists()) == ("ab", False)

@@ -77,7 +77,7 @@ class Operator:
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_every_rotation_ends(cluster, seed):
+def test_key_rotations_complete_without_refusals_while_nodes_are_down_or_joining(cluster, seed):
     operator = Operator(cluster, Random(seed))
     for _ in range(3):
         operator.rotate(by_hand=operator.chance.random() < 0.4)

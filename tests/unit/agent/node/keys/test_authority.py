@@ -76,7 +76,7 @@ def test_an_epoch_far_ahead_is_refused(start, step):
         (LAST, [0], [0, 0, LAST, LAST], False),
     ],
 )
-def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, seeds, members, follows):
+def test_new_node_accepts_a_far_key_epoch_only_if_seeds_or_the_majority_confirm_it(epoch, seeds, members, follows):
     witnesses = TrustedEpochTracker()
     for _ in range(CHECKS_TO_TRUST_EPOCH):
         witnesses.count_reported_epochs(dict(enumerate(seeds)), members)
@@ -84,7 +84,7 @@ def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, se
     assert verdict is (KeyDocumentVerdict.FOLLOW if follows else KeyDocumentVerdict.FAR)
 
 
-def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
+def test_key_document_is_unproven_if_any_field_changed_or_the_signing_key_is_unknown():
     good = document(2, (NEW, OLD), (NEW,))
     assert judge_key_document(good, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
     assert judge_key_document(good, held(), [NEW], []) is KeyDocumentVerdict.UNPROVEN
@@ -100,7 +100,7 @@ def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
         )
 
 
-def test_agents_that_send_no_proof_are_followed_until_a_key_of_a_higher_rank_rules():
+def test_unsigned_key_document_is_accepted_until_a_higher_ranked_key_has_authority():
     plain = document(2, key=None)
     assert judge_key_document(plain, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
     assert judge_key_document(plain, held(authority=1), [OLD], []) is KeyDocumentVerdict.OUTRANKED
@@ -176,7 +176,7 @@ def test_a_ring_that_an_attacker_filled_accepts_the_key_of_an_operator(cluster):
     assert cluster.rings() == [(NEW,)] * 3
 
 
-def test_keys_that_somebody_sends_without_end_are_not_remembered_without_end(cluster, state):
+def test_stored_key_ranks_stay_bounded_under_a_flood_of_forged_keys(cluster, state):
     one = cluster.add(1, state=state)
     one.install(key_text(NEW), everywhere=False)
     for epoch in range(1, 100):
@@ -213,7 +213,7 @@ def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluste
 
 
 @pytest.mark.parametrize("victims", [(2,), (3, 4, 5)], ids=["the seed", "the majority"])
-def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
+def test_far_epoch_reported_by_a_seed_or_majority_is_trusted_only_after_repeated_checks(cluster, victims):
     """Seen with real agents: one push in the name of the seed, or of invented members, set the epoch of all nodes."""
     one, *_ = [cluster.add(number) for number in range(1, 6)]
     one.reports.seeds = lambda: [("10.0.0.1", 2)]
@@ -277,7 +277,7 @@ def test_removed_keys_do_not_come_back(cluster):
         two.rotate(key_text(OLD), None)
 
 
-def test_an_attacker_cannot_remove_a_key_before_an_operator_brings_it(cluster):
+def test_attacker_cannot_remove_a_key_before_the_operator_installs_it(cluster):
     """The report of the first node shows the id of the new key, while the operator walks to the second one."""
     one, two, attacker = (cluster.add(number) for number in (1, 2, 3))
     one.install(key_text(NEW), everywhere=False)
@@ -327,7 +327,7 @@ def test_a_sent_key_with_the_same_id_does_not_replace_that_of_an_operator(cluste
     assert cluster.rings() == [(OLD, ours)]
 
 
-def test_keys_can_be_replaced_by_hand_more_often_than_a_ring_has_places(cluster):
+def test_manual_key_replacement_can_be_repeated_beyond_the_keyring_capacity(cluster):
     one = cluster.add(1)
     for old, new in pairwise(KEYS):
         one.use(one.install(key_text(new), everywhere=False))
@@ -335,7 +335,7 @@ def test_keys_can_be_replaced_by_hand_more_often_than_a_ring_has_places(cluster)
         assert cluster.rings() == [(new,)]
 
 
-def test_a_node_does_not_prove_the_document_of_an_attacker_with_the_key_of_an_operator(cluster):
+def test_node_does_not_sign_an_attackers_key_document_with_the_operators_key(cluster):
     one = cluster.add(1)
     one.install(key_text(NEW), everywhere=False)
     forged = attrs.evolve(document(ids=(NEW, EVIL), carried=(EVIL,), removed=(OLD,)), at_once=True)
@@ -350,7 +350,7 @@ def test_a_node_does_not_prove_the_document_of_an_attacker_with_the_key_of_an_op
     assert [ring[0] for ring in cluster.rings()] == [NEW, NEW]
 
 
-def test_a_refusal_that_comes_after_the_periodic_check_starts_the_next_check(cluster):
+def test_newly_refused_key_document_wakes_the_periodic_recheck(cluster):
     """Otherwise the node would never reconsider the document, even after `shoal join` has named its sender."""
     one = cluster.add(1)
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))

@@ -20,7 +20,7 @@ def facts(node):
     return {key.id: (key.have, key.using) for key in node.key_distribution().keys}
 
 
-def test_a_rotation_step_by_step_reaches_everybody(cluster):
+def test_stepwise_key_rotation_updates_the_keyring_of_every_node(cluster):
     one, two, three = (cluster.add(number) for number in (1, 2, 3))
     assert one.rotate(key_text(NEW), None) == key_id(NEW)
     assert one.key_distribution().target == key_id(NEW)
@@ -35,7 +35,7 @@ def test_a_rotation_step_by_step_reaches_everybody(cluster):
     assert facts(two) == {key_id(NEW): (3, 3)}
 
 
-def test_a_removed_key_opens_frames_a_while_longer_and_is_reported_until_then(cluster):
+def test_removed_key_still_decrypts_and_is_reported_during_the_grace_period(cluster):
     one, two = cluster.add(1), cluster.add(2)
     one.install(key_text(NEW))
     cluster.spread()
@@ -72,7 +72,7 @@ def test_a_second_removal_ends_the_grace_period(cluster):
     assert one.ring.keys == (OLD,)
 
 
-def test_a_rotation_is_resumed_anywhere_and_another_is_refused_meanwhile(cluster):
+def test_running_rotation_can_be_resumed_on_any_node_and_blocks_a_second_rotation(cluster):
     one, two = cluster.add(1), cluster.add(2)
     with pytest.raises(Refused, match="no rotation is running"):
         one.rotate(None, None)
@@ -86,7 +86,7 @@ def test_a_rotation_is_resumed_anywhere_and_another_is_refused_meanwhile(cluster
     assert one.rotate(key_text(OTHER), None) == key_id(OTHER)
 
 
-def test_a_rotation_to_the_only_key_there_is_is_over_at_once(cluster):
+def test_rotation_to_the_clusters_only_key_completes_immediately(cluster):
     one, two = cluster.add(1), cluster.add(2)
     assert one.rotate(key_text(OLD), None) == key_id(OLD)
     cluster.spread()
@@ -99,7 +99,7 @@ def test_a_rotation_to_the_only_key_there_is_is_over_at_once(cluster):
     assert one.rotate(key_text(NEW), None) == two.rotate(key_text(NEW), None) == key_id(NEW)
 
 
-def test_a_rotation_to_the_only_key_here_goes_on_while_others_have_another(cluster):
+def test_rotation_to_this_nodes_only_key_continues_while_other_nodes_have_an_old_key(cluster):
     one, two = cluster.add(1, NEW), cluster.add(2, NEW, OLD)
     cluster.spread()
     one.rotate(key_text(NEW), None)
@@ -111,7 +111,7 @@ def test_a_rotation_to_the_only_key_here_goes_on_while_others_have_another(clust
 
 
 @pytest.mark.parametrize("gone", [State.DEAD, State.LEFT])
-def test_a_key_stays_while_somebody_who_is_gone_lacks_its_successor(cluster, gone):
+def test_old_key_cannot_be_removed_while_a_down_node_lacks_the_new_key(cluster, gone):
     """A reboot for maintenance is a leave: the node returns with the key that it had."""
     one, _two = cluster.add(1), cluster.add(2)
     cluster.states[2] = gone
@@ -126,7 +126,7 @@ def test_a_key_stays_while_somebody_who_is_gone_lacks_its_successor(cluster, gon
     assert cluster.rings() == [(NEW,)] * 2
 
 
-def test_the_others_keep_the_ring_when_its_issuer_is_gone(cluster):
+def test_another_node_publishes_the_keyring_after_its_issuer_is_gone(cluster):
     cluster.add(1).install(key_text(NEW))
     cluster.add(2)
     cluster.add(3)
@@ -143,7 +143,7 @@ def test_the_others_keep_the_ring_when_its_issuer_is_gone(cluster):
     assert cluster.nodes[4].ring.keys == (OLD, NEW)
 
 
-def test_a_new_node_with_only_the_new_key_follows_and_raises_no_alarm(cluster):
+def test_node_joining_with_only_the_new_key_accepts_the_current_keyring(cluster):
     """Its key file was written after the rotation, so it never had the removed key."""
     one, _ = cluster.add(1), cluster.add(2)
     one.rotate(key_text(NEW), None)
@@ -173,7 +173,7 @@ def test_a_key_installed_on_this_node_only_is_never_sent(cluster):
     assert all(NEW not in section.payload for section in cluster.sections.values())
 
 
-def test_a_key_that_only_another_nodes_file_holds_is_removed_there(cluster):
+def test_removing_a_key_that_only_another_node_has_removes_it_on_that_node(cluster):
     one, two = cluster.add(1), cluster.add(2, OLD, OTHER)
     cluster.spread()
     assert facts(one)[key_id(OTHER)] == (1, 0)
@@ -183,7 +183,7 @@ def test_a_key_that_only_another_nodes_file_holds_is_removed_there(cluster):
     assert two.ring.in_use == key_id(OLD)
 
 
-def test_two_operators_at_once_end_with_one_ring(cluster):
+def test_concurrent_key_installs_on_two_nodes_converge_to_one_keyring(cluster):
     one, two = cluster.add(1), cluster.add(2)
     one.install(key_text(NEW))
     two.install(key_text(OTHER))
@@ -192,7 +192,7 @@ def test_two_operators_at_once_end_with_one_ring(cluster):
     assert first in {(OLD, NEW), (OLD, OTHER)}
 
 
-def test_an_older_ring_changes_nothing(cluster):
+def test_stale_keyring_from_gossip_is_ignored(cluster):
     one, two = cluster.add(1), cluster.add(2)
     one.install(key_text(NEW))
     stale = cluster.sections[1]
@@ -214,7 +214,7 @@ def test_the_ring_outlives_a_restart_and_a_removed_key_does_not_come_back(cluste
     assert cluster.add(1, OTHER, state=state).ring.keys == (OTHER, NEW), "the key of a changed key file comes first"
 
 
-def test_a_damaged_ring_is_set_aside_and_the_file_holds(cluster, state):
+def test_corrupt_stored_keyring_falls_back_to_the_key_file(cluster, state):
     cluster.add(1, state=state).install(key_text(NEW))
     path = state.path / "keys.json"
     path.write_text(path.read_text()[:40])
@@ -250,7 +250,7 @@ def test_an_agent_starts_with_a_full_disk(cluster, state, monkeypatch):
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xc1", b"\x93\x01\x02\x03", b"\x95\x09\x00\xc4\x00\x90\xc0"])
-def test_junk_for_a_report_changes_nothing(cluster, junk):
+def test_malformed_key_report_is_ignored(cluster, junk):
     one, _two = cluster.add(1), cluster.add(2)
     cluster.sections[2] = Section(1, 7, section_digest(junk), junk)
     with pytest.raises(PayloadError):
@@ -260,7 +260,7 @@ def test_junk_for_a_report_changes_nothing(cluster, junk):
     assert facts(one)[key_id(OLD)] == (1, 1)
 
 
-def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
+def test_key_report_round_trips_in_a_small_encoding_and_hides_keys_in_its_repr():
     document = KeyDocument(
         epoch=7, issuer=bytes(16), ids=(key_id(NEW), key_id(OLD)), carried=(NEW,), removed=(key_id(OTHER),),
         target=key_id(NEW),
@@ -275,7 +275,7 @@ def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
     assert len(KeyReport(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
 
 
-def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
+def test_invalid_key_file_error_gives_the_line_number_but_not_the_content(tmp_path):
     path = tmp_path / "keys"
     path.write_text(f"{key_text(OLD)}\nopensesame\n")
     path.chmod(0o600)
@@ -288,14 +288,14 @@ def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
     assert ring.keys == (OLD, NEW)
 
 
-def test_stored_keys_without_a_key_file_stop_the_start(state):
+def test_startup_fails_if_keys_are_stored_but_no_key_file_is_configured(state):
     state.save("keys", {})
     with pytest.raises(BadConfiguration, match=r"gossip\.key_file is not set"):
         load_configured_key_ring("", state, {})
     assert json.loads((state.path / "keys.json").read_text())["value"] == {}
 
 
-def test_stored_keys_that_others_could_read_are_told_until_they_are_replaced(cluster, state):
+def test_world_readable_stored_keys_are_reported_as_exposed_until_replaced(cluster, state):
     """After one `chmod` of the files in the state directory, the agent once refused to start, with exit code 78."""
     one = cluster.add(1, state=state)
     one.install(key_text(OTHER))

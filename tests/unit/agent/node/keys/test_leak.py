@@ -42,7 +42,7 @@ def test_a_forged_rotation_to_the_new_key_does_not_replace_that_of_the_operator(
     assert cluster.rings() == [(NEW, OLD)] * 2
 
 
-def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_there(cluster, nodes, forge):
+def test_node_where_an_attacker_removed_a_key_can_still_remove_it_cluster_wide(cluster, nodes, forge):
     one = nodes[0]
     forge(one, 1, (EVIL,), removed=(key_id(OLD),))
     forge(one, 2, (NEW,), key=EVIL)
@@ -53,7 +53,7 @@ def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_t
     assert cluster.rings() == [(NEW,)] * 2
 
 
-def test_a_node_that_joins_with_the_new_key_does_not_prove_the_keys_of_an_attacker(cluster, nodes, forge):
+def test_node_joining_with_the_new_key_does_not_sign_an_attackers_keys(cluster, nodes, forge):
     one = nodes[0]
     forge(one, 1, (OLD, EVIL))
     one.rotate(None, key_id(NEW))
@@ -66,7 +66,7 @@ def test_a_node_that_joins_with_the_new_key_does_not_prove_the_keys_of_an_attack
     assert cluster.rings()[:2] == [(NEW, OLD, EVIL)] * 2
 
 
-def test_the_new_key_can_be_put_in_use_from_a_node_that_has_no_other(cluster, nodes, forge):
+def test_node_with_only_the_new_key_can_activate_it_cluster_wide(cluster, nodes, forge):
     one, two = nodes
     forge(one, 1, (NEW,), removed=(key_id(OLD),))
     two.rotate(None, key_id(NEW))
@@ -75,7 +75,7 @@ def test_the_new_key_can_be_put_in_use_from_a_node_that_has_no_other(cluster, no
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
 
 
-def test_the_leaked_key_gains_no_rank_when_the_new_one_is_added_to_its_file(cluster, state, forge):
+def test_leaked_key_gains_no_rank_when_the_new_key_is_added_to_the_same_file(cluster, state, forge):
     cluster.add(1, state=state)
     node = cluster.add(1, NEW, OLD, state=state)
     node.rotate(None, key_id(NEW))

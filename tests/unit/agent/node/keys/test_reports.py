@@ -12,7 +12,7 @@ def member(number):
     return SimpleNamespace(node_id=number.to_bytes(16), generation=1, sections={SectionKind.KEYS: section})
 
 
-def test_members_that_come_and_go_leave_few_reports_and_a_staying_one_keeps_its_own():
+def test_key_report_cache_stays_small_under_churn_and_keeps_current_members():
     members = [member(0)]
     reports = MemberKeyReports(lambda: members)
     staying = reports.report_of(members[0])

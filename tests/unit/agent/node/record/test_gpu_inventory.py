@@ -38,7 +38,7 @@ def losses(inventory):
     return {device.index: device.condition.fault for device in inventory.devices if device.is_lost}
 
 
-def test_a_lost_gpu_is_gone_at_once_and_the_others_keep_their_numbers():
+def test_lost_gpu_is_removed_at_once_and_other_gpus_keep_their_numbers():
     lost = look(B, C, cards=3, faults=[(0, Fault.LOST)])
     renumbered = look(nvidia(0, "GPU-b"), nvidia(1, "GPU-c"))
     for inventory in (after(lost), after(look(A, B, C), lost), after(look(A, B, C), renumbered)):
@@ -47,7 +47,7 @@ def test_a_lost_gpu_is_gone_at_once_and_the_others_keep_their_numbers():
 
 
 @pytest.mark.parametrize(("fault", "is_gone"), [(Fault.FAILING, True), (Fault.SILENT, False)])
-def test_an_error_that_may_pass_must_last(fault, is_gone):
+def test_gpu_is_withdrawn_only_after_a_driver_error_persists(fault, is_gone):
     well, bad = look(A), look(faults=[(None, fault)])
     for inventory in (after(well, bad, bad, well, bad, bad), after(well, *[bad] * 9, pause=1)):
         assert (numbers(inventory), inventory.is_gone("GPU-a")) == ({"GPU-a": 0}, False)
@@ -62,12 +62,12 @@ def test_a_stored_claim_outlives_a_start_without_a_driver():
     assert not after(silent).has_same_gone_gpus_as(after(silent, look()))
 
 
-def test_a_fact_that_cannot_be_read_once_changes_nothing():
+def test_gpu_details_missing_from_one_scan_leave_the_inventory_unchanged():
     vague = DetectedGpu(vendor="nvidia", number=0)
     assert after(look(A), look(vague)).devices == after(look(A)).devices
 
 
-def test_a_divided_card_is_replaced_by_its_slices_and_comes_back_with_its_number():
+def test_mig_slices_replace_their_gpu_which_regains_its_number_when_mig_is_disabled():
     whole, divided = look(A, B), look(*slices(A, "MIG-x", "MIG-y"), B)
     inventory = after(whole, divided)
     assert numbers(inventory) == {"MIG-x": 0, "GPU-b": 1, "MIG-y": 2}
@@ -76,12 +76,12 @@ def test_a_divided_card_is_replaced_by_its_slices_and_comes_back_with_its_number
     assert numbers(after(*[whole, divided] * 4, whole)) == {"GPU-a": 0, "GPU-b": 1}, "that is no flapping"
 
 
-def test_a_card_that_fails_to_say_that_it_is_divided_is_not_offered_beside_its_slices():
+def test_failing_mig_gpu_is_not_offered_whole_beside_its_slices():
     inventory = after(look(*slices(A, "MIG-x")), look(A, faults=[(0, Fault.FAILING)]))
     assert numbers(inventory) == {"MIG-x": 0}
 
 
-def test_a_gpu_that_fails_again_must_stay_well_before_it_gets_work():
+def test_gpu_that_fails_repeatedly_is_offered_again_only_after_probation():
     well, lost = look(A), look(faults=[(0, Fault.LOST)])
     assert numbers(after(well, lost, well)) == {"GPU-a": 0}
     inventory = after(well, lost, well, lost, well, pause=1)
@@ -113,14 +113,14 @@ def test_a_uuid_that_cuda_cannot_read_identifies_a_gpu_but_does_not_select_it(uu
     assert (device.selector, device.uuid, device.identity) == (selector, uuid, uuid)
 
 
-def test_numbers_are_unique_among_vendors_and_selectors_are_the_drivers():
+def test_gpu_numbers_are_unique_across_vendors_while_selectors_follow_each_driver():
     devices = after(look(A, *AMD, GRAPHICS)).devices
     assert [(device.index, device.selector) for device in devices] == [(0, "GPU-a"), (1, "0"), (2, "1")]
     _, left = after(look(*AMD), look(attrs.evolve(AMD[1], number=0))).devices
     assert (left.identity, left.index, left.selector) == ("0000:01:00.0", 1, "0")
 
 
-def test_processor_graphics_can_be_claimed_only_on_a_machine_without_a_card():
+def test_integrated_gpu_can_be_claimed_only_on_a_machine_without_a_discrete_gpu():
     assert numbers(after(look(GRAPHICS))) == {"0000:00:02.0": 0}
     assert numbers(after(look(GRAPHICS), look(A, GRAPHICS))) == {"GPU-a": 0}
     assert numbers(after(look(A, GRAPHICS), look(GRAPHICS))) == {}
@@ -133,7 +133,7 @@ def test_a_hidden_gpu_stays_hidden_when_the_driver_renumbers():
 
 
 @pytest.mark.parametrize(("fault", "words"), [(Fault.LOST, "has fallen off"), (Fault.FAILING, "does not answer")])
-def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(fault, words):
+def test_lost_gpu_stays_listed_while_its_driver_reports_the_fault(fault, words):
     before = [look(A, B)]
     lost = [look(B, cards=2, faults=[(0, fault)])] * 4
     inventory = after(*before, *lost, pause=5000)
@@ -142,7 +142,7 @@ def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(fault, wor
     assert losses(after(*before, *lost, look(A, B))) == losses(after(*before, *lost, look(nvidia(0, "GPU-z"), B))) == {}
 
 
-def test_a_gpu_that_vanishes_without_an_error_keeps_its_row_for_an_hour_or_until_a_reload():
+def test_gpu_that_vanishes_without_an_error_stays_listed_for_an_hour_or_until_a_reload():
     inventory = after(look(A, B), look(A), look(A))
     assert "has disappeared" in losses(inventory)[1]
     assert (
@@ -152,6 +152,6 @@ def test_a_gpu_that_vanishes_without_an_error_keeps_its_row_for_an_hour_or_until
     )
 
 
-def test_dividing_a_card_or_unloading_the_driver_loses_no_gpu():
+def test_enabling_mig_or_unloading_the_driver_marks_no_gpu_as_lost():
     assert losses(after(look(A), look(*slices(A, "MIG-x", "MIG-y")), look(A))) == {}
     assert losses(after(look(A), *[look(faults=[(None, Fault.FAILING)])] * 4)) == {}

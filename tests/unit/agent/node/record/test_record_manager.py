@@ -79,7 +79,7 @@ def make(detected, published, state):
 # The record
 
 
-async def test_the_record_is_what_was_detected_with_the_name(make, detected, published):
+async def test_published_record_contains_the_node_name_version_and_detected_labels(make, detected, published):
     own_record = await make()
     own_record.publish()
     (payload,) = published
@@ -88,12 +88,12 @@ async def test_the_record_is_what_was_detected_with_the_name(make, detected, pub
     assert detected == [Directories("/etc/shoal/labels.d", "/etc/shoal/probes.d")]
 
 
-async def test_the_directories_are_the_configured_ones(make, detected):
+async def test_detection_uses_the_configured_label_and_probe_directories(make, detected):
     await make(labels_dir="/srv/labels", probes_dir="")
     assert detected == [Directories("/srv/labels", None)]
 
 
-async def test_of_a_pretended_machine_only_system_and_architecture_are_real(make, detected):
+async def test_simulated_machine_detects_only_os_and_architecture(make, detected):
     own_record = await make({"ram_mb": 999}, enabled=False)
     assert own_record.record.labels == {"arch": "amd64", "os": "linux", "ram_mb": 999}
     assert own_record.warnings == ()
@@ -101,7 +101,7 @@ async def test_of_a_pretended_machine_only_system_and_architecture_are_real(make
     assert (own_record.sample_vitals().ram_available_mb, own_record.sample_vitals().load1_centi) == (999, 0)
 
 
-async def test_the_gpus_that_a_pretended_machine_claims_are_devices_too(make):
+async def test_gpu_labels_of_a_simulated_machine_create_matching_devices(make):
     labels = {"gpu_nvidia": True, "gpu_count": 2, "gpu_name": "NVIDIA GeForce RTX 4090", "gpu_vram_mb": 24564}
     own_record = await make(labels, enabled=False)
     assert own_record.record.satisfies(parse_requirement("gpu[vram_mb>=24GB, model=geforce-rtx-4090, vendor=nvidia]*2"))
@@ -120,7 +120,7 @@ async def test_an_invalid_gpu_count_gives_no_devices(make, count):
     assert [(group.model, group.vram_mb, group.vendor) for group in odd.record.devices] == [(None, None, None)]
 
 
-async def test_vitals_are_a_sample_of_the_machine(make):
+async def test_sampled_vitals_contain_the_machines_load(make):
     assert (await make()).sample_vitals().load1_centi == 42
 
 
@@ -145,7 +145,7 @@ async def test_labels_outlive_the_process(make, published):
     assert (await make({"region": "eu"})).operator_labels == {"price": 3, "region": "eu", "spot": True}
 
 
-async def test_without_a_state_directory_they_last_as_long_as_the_agent(make):
+async def test_run_time_labels_are_lost_at_restart_without_a_state_directory(make):
     own_record = await make(keep=False)
     own_record.set_labels({"spot": True})
     assert own_record.operator_labels == {"spot": True}
@@ -153,7 +153,7 @@ async def test_without_a_state_directory_they_last_as_long_as_the_agent(make):
 
 
 @pytest.mark.parametrize("bad", [{"no key!": 1}, {"": 1}, {"x": 1.5}, {"x": None}, {"x": "y" * 300}, {"x": 2**63}])
-async def test_all_labels_or_none_are_set(make, published, state, bad):
+async def test_one_invalid_label_rejects_the_whole_update(make, published, state, bad):
     own_record = await make()
     with pytest.raises(BadArgument, match=r"labels\."):
         own_record.set_labels({"good": 1, **bad})
@@ -192,7 +192,7 @@ async def test_labels_that_cannot_be_stored_are_taken_back(make, published, stat
     assert published.labels["zone"] == "a", "the cluster gets the labels that are in use"
 
 
-async def test_unset_answers_what_was_set_and_passes_over_what_is_not_there(make, published):
+async def test_unset_returns_the_removed_labels_and_ignores_unknown_keys(make, published):
     own_record = await make()
     own_record.set_labels({"a": 1, "b": 2})
     assert own_record.unset_labels(["b", "never-was"]) == ["b"]
@@ -209,7 +209,7 @@ async def test_unset_answers_what_was_set_and_passes_over_what_is_not_there(make
         ("ram_mb", "a detected label cannot be removed; set another"),
     ],
 )
-async def test_a_label_that_is_there_for_another_reason_is_not_taken_away(make, key, hint):
+async def test_configured_or_detected_label_cannot_be_unset(make, key, hint):
     own_record = await make({"region": "eu"})
     own_record.set_labels({"a": 1})
     with pytest.raises(Refused, match=key) as caught:
@@ -219,17 +219,17 @@ async def test_a_label_that_is_there_for_another_reason_is_not_taken_away(make, 
 
 
 @pytest.mark.parametrize("stored", [None, "text", 7, [], ["a"], {"a": 1.5}, {"no key!": 1}, {"a": None}, {"": 1}])
-async def test_stored_labels_that_are_none_are_dropped(make, state, stored):
+async def test_invalid_stored_labels_are_dropped(make, state, stored):
     state.save("labels", stored)
     assert (await make()).operator_labels == {}
 
 
-async def test_one_bad_stored_label_does_not_cost_the_others(make, state):
+async def test_valid_stored_labels_are_kept_beside_an_invalid_label(make, state):
     state.save("labels", {"good": 1, "bad key": 2, "also": True})
     assert (await make()).operator_labels == {"also": True, "good": 1}
 
 
-async def test_a_damaged_file_costs_the_labels_and_nothing_else(make, state):
+async def test_corrupt_label_file_loses_its_labels_but_new_labels_can_be_stored(make, state):
     (await make()).set_labels({"zone": "b"})
     file = state.path / "labels.json"
     file.write_bytes(file.read_bytes()[:-1])
@@ -246,7 +246,7 @@ def many(count, name="label"):
     return {f"{name}-{number:03}": "x" * 200 for number in range(count)}
 
 
-async def test_labels_set_at_run_time_have_a_share_of_the_record(make, published):
+async def test_run_time_labels_beyond_their_size_budget_are_refused(make, published):
     own_record = await make()
     own_record.set_labels(many(38))
     with pytest.raises(Refused, match="are left"):
@@ -257,7 +257,7 @@ async def test_labels_set_at_run_time_have_a_share_of_the_record(make, published
     assert len(published.labels) == 38 - 2 + 2 + len(DETECTED)
 
 
-async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(make, published, state):
+async def test_stored_labels_are_omitted_from_an_oversized_record_until_space_is_freed(make, published, state):
     """The labels were stored before the configuration got more labels. The next start must not fail with code 78."""
     state.save("labels", many(70, "stored") | {"tiny": 1})
     own_record = await make(configured=many(20, "configured"))
@@ -288,7 +288,7 @@ async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(m
     assert len(published) == 1
 
 
-async def test_configured_labels_give_way_after_those_set_at_run_time(make, published, state):
+async def test_oversized_record_omits_run_time_labels_before_configured_labels(make, published, state):
     state.save("labels", {"stored": "x" * 100} | many(60, "set"))
     own_record = await make(configured=many(50, "configured"))
     own_record.publish_trimmed_record()
@@ -299,7 +299,7 @@ async def test_configured_labels_give_way_after_those_set_at_run_time(make, publ
         (await make(configured=many(70, "configured"))).publish_trimmed_record()
 
 
-async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named(tmp_path):
+async def test_simulated_machine_reads_label_files_only_from_an_explicit_directory(tmp_path):
     """With `--no-detect`, `--labels-dir` was once ignored.
 
     The default directory is not read, because it describes the real machine.

@@ -92,7 +92,7 @@ def make(found, publish):
 # Reload
 
 
-async def test_a_reload_says_what_is_different_and_publishes_it_once(make, found, published):
+async def test_reload_returns_the_label_changes_and_publishes_the_record_once(make, found, published):
     one = await make({"rack": 7, "zone": "a", "spot": True})
     found.labels = {"arch": "amd64", "os": "linux", "gpu_count": 1, "kvm": True}
     found.devices = (attrs.evolve(GPU, count=1),)
@@ -111,14 +111,14 @@ async def test_a_reload_that_finds_nothing_new_publishes_nothing(make, published
     assert (changes.changed_label_keys, changes.devices_changed, published) == ([], False, [])
 
 
-async def test_what_was_set_at_run_time_outlives_a_reload(make, found):
+async def test_label_set_at_run_time_survives_a_reload(make, found):
     one = await make({"zone": "a"})
     one.set_labels({"zone": "b"})
     changes = await one.reload(DetectConfig(), {"zone": "c"})
     assert (changes.changed_label_keys, one.record.labels["zone"]) == ([], "b")
 
 
-async def test_what_a_member_set_gives_way_when_the_configuration_or_detection_sets_it(make, found, logged):
+async def test_configured_or_detected_label_overrides_a_label_set_by_an_unprivileged_user(make, found, logged):
     one = await make({"rack": 7})
     one.may_override = lambda uid: uid == 0
     one.set_labels({"quarantine": False, "kvm": False, "note": "mine"}, 1000)
@@ -129,7 +129,7 @@ async def test_what_a_member_set_gives_way_when_the_configuration_or_detection_s
     assert kept == {"quarantine": True, "kvm": True, "note": "mine", "zone": "b"}
 
 
-async def test_a_record_that_became_too_big_is_refused_and_the_one_before_stays(make, found, published):
+async def test_reload_with_an_oversized_record_is_refused_and_keeps_the_previous_record(make, found, published):
     one = await make({"rack": 7})
     before = one.record
     with pytest.raises(Refused):
@@ -140,7 +140,7 @@ async def test_a_record_that_became_too_big_is_refused_and_the_one_before_stays(
 # Warnings and disks
 
 
-async def test_a_warning_is_logged_once_until_it_was_gone(make, found, logged):
+async def test_detection_warning_is_logged_again_only_after_it_has_cleared(make, found, logged):
     found.warnings = (SLOW,)
     one = await make()
     await one.reload(DetectConfig(), {})
@@ -168,13 +168,13 @@ async def test_a_disk_that_is_full_or_does_not_answer_is_a_warning(make, found, 
     assert one.warnings == ()
 
 
-async def test_without_a_path_nothing_is_measured(make):
+async def test_no_disk_is_measured_without_configured_paths(make):
     one = await make()
     await one.measure_disks()
     assert one.disk_free_mb == {}
 
 
-async def test_invented_hardware_is_dropped_when_its_user_may_no_longer_override(make, found, logged):
+async def test_hardware_label_override_is_dropped_when_its_user_loses_permission(make, found, logged):
     one = await make({})
     one.set_labels({"cpu_count": 99, "note": "mine"}, 1000)
     one.set_labels({"gpu_vram_mb": 1000}, 0)

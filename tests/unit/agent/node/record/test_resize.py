@@ -83,7 +83,7 @@ async def test_a_new_size_is_published_once(guest, files, size):
     assert [await guest.change(each) for each in ({}, files, {})] == [[], [size], []]
 
 
-async def test_a_balloon_shrinks_no_machine_but_a_reload_does(guest):
+async def test_memory_ballooning_lowers_the_published_ram_only_at_a_reload(guest):
     await guest.start()
     assert await guest.change({MEMINFO: meminfo(4)}) == []
     assert await guest.change({QUOTA: "100000 100000\n"}) == [(8192, 8192, 4, 1000)]
@@ -91,7 +91,7 @@ async def test_a_balloon_shrinks_no_machine_but_a_reload_does(guest):
     assert await guest.change({}) == []
 
 
-async def test_a_limit_that_cannot_be_read_or_a_pinned_thread_is_no_resize(guest):
+async def test_unreadable_cpu_quota_or_pinned_thread_does_not_count_as_a_resize(guest):
     guest.files[QUOTA] = "100000 100000\n"
     await guest.start()
     assert await guest.change({QUOTA: OSError(24, "Too many open files")}) == []
@@ -100,7 +100,7 @@ async def test_a_limit_that_cannot_be_read_or_a_pinned_thread_is_no_resize(guest
     assert await guest.change({}) == []
 
 
-async def test_the_labels_of_the_operator_stay(guest, tmp_path):
+async def test_resize_keeps_the_labels_set_by_the_operator(guest, tmp_path):
     (tmp_path / "size").write_text("ram_limit_mb=1000\n")
     guest.files[f"{tmp_path}/size"] = "ram_limit_mb=1000\n"
     await guest.start(str(tmp_path), cpu_usable_milli=500)

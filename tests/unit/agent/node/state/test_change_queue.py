@@ -70,7 +70,7 @@ async def test_cancelled_changes_are_finished(letters):
 
 @pytest.mark.parametrize("first", ["a", "!"])
 @pytest.mark.parametrize("turns", range(1, 7))
-async def test_a_blocking_change_fits_in_at_any_step_of_another(letters, first, turns):
+async def test_blocking_change_keeps_memory_and_disk_consistent_at_any_step_of_an_async_change(letters, first, turns):
     """After few turns of the loop, the first change is planned, but its thread has not started."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(letters.add, first)

@@ -39,7 +39,7 @@ def test_any_other_failed_flush_fails_the_save(tmp_path, fail_flush, is_affected
             state.save("peers", "new")
 
 
-def test_a_directory_of_jobs_may_lack_the_flush_but_not_fail_it(tmp_path, fail_flush):
+def test_directory_sync_ignores_einval_but_raises_eio(tmp_path, fail_flush):
     fail_flush(stat.S_ISDIR, errno.EINVAL)
     sync_directory(str(tmp_path))
     fail_flush(stat.S_ISDIR, errno.EIO)

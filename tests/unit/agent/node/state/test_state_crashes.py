@@ -41,7 +41,7 @@ def written(opened, where, name, value):
     return (where / f"{name}.json").read_bytes()
 
 
-def test_a_snapshot_cut_at_every_offset_costs_only_itself(opened, where):
+def test_peers_file_truncated_at_any_offset_is_discarded_and_the_node_id_is_kept(opened, where):
     identity, _ = opened(lambda state: create_identity_for_new_run(state, NOW_MS))
     whole = written(opened, where, "peers", NEW)
     for length in range(len(whole)):
@@ -57,7 +57,7 @@ def test_a_snapshot_cut_at_every_offset_costs_only_itself(opened, where):
     assert opened(load_peer_addresses) == (ADDRESSES[2], [])
 
 
-def test_a_draft_of_any_length_beside_the_snapshot_is_no_damage(opened, where):
+def test_partial_temporary_file_does_not_affect_the_saved_value(opened, where):
     """The process ended after the first byte of the draft and before the rename, so the file has the old value."""
     after = written(opened, where, "peers", NEW)
     before = written(opened, where, "peers", OLD)
@@ -71,13 +71,13 @@ def test_a_draft_of_any_length_beside_the_snapshot_is_no_damage(opened, where):
         assert not draft.exists()
 
 
-def test_a_draft_before_the_first_snapshot_of_all_is_nothing(opened, where):
+def test_partial_temporary_file_before_the_first_save_is_ignored(opened, where):
     opened(lambda _state: None)
     (where / ".peers.draft").write_bytes(b'{"sum": "0123456789abcdef", "val')
     assert opened(load_peer_addresses) == ((), [])
 
 
-def test_an_identity_with_a_draft_of_any_length_beside_it_is_the_same_node(opened, where):
+def test_partial_temporary_identity_file_does_not_change_the_node_id(opened, where):
     first, _ = opened(lambda state: create_identity_for_new_run(state, NOW_MS))
     before = (where / "identity.json").read_bytes()
     opened(lambda state: save_identity(state, attrs.evolve(first, generation=first.generation + 9)))
@@ -89,7 +89,7 @@ def test_an_identity_with_a_draft_of_any_length_beside_it_is_the_same_node(opene
         assert (second.node_id, second.generation, warnings) == (first.node_id, first.generation + 1, [])
 
 
-def test_a_draft_that_others_could_read_never_becomes_a_secret(opened, where):
+def test_secrets_are_never_written_into_an_existing_world_readable_temporary_file(opened, where):
     """A save of secrets makes a new file, and never writes into an existing draft."""
     opened(lambda _state: None)
     draft = where / ".keys.draft"

@@ -70,14 +70,14 @@ def started(where, unix_ms=NOW_MS):
 # Saving
 
 
-def test_what_was_saved_comes_back(state):
+def test_saved_values_are_loaded_unchanged(state):
     for value in ({"zone": "b", "gpus": 2, "spot": True}, [["10.0.0.7", 7931]], "text", 0, None, {}):
         state.save("thing", value)
         assert state.load("thing") == value
     assert state.warnings == []
 
 
-def test_what_was_never_saved_is_no_damage(state):
+def test_loading_a_name_that_was_never_saved_returns_none_without_a_warning(state):
     assert state.load("peers") is None
     assert state.warnings == []
 
@@ -89,7 +89,7 @@ def test_a_value_keeps_its_type(state):
 
 @pytest.mark.parametrize("step", ["dump", "flush", "replace", "directory"])
 @pytest.mark.parametrize("error", [Killed, OSError(28, "No space left on device")])
-def test_a_save_that_ends_early_leaves_the_old_or_the_new_whole(state, monkeypatch, step, error):
+def test_interrupted_save_leaves_either_the_old_or_the_new_value(state, monkeypatch, step, error):
     state.save("peers", "old")
     real_fsync, synced = os.fsync, []
 
@@ -119,7 +119,7 @@ def test_a_save_that_ends_early_leaves_the_old_or_the_new_whole(state, monkeypat
     assert state.load("peers") == "newest"
 
 
-def test_the_new_content_is_on_disk_before_it_takes_the_name(state, monkeypatch):
+def test_save_syncs_the_file_before_renaming_it(state, monkeypatch):
     order = []
     real_fsync, real_replace = os.fsync, os.replace
     monkeypatch.setattr(state_module.os, "fsync", lambda handle: (order.append("sync"), real_fsync(handle)))
@@ -226,13 +226,13 @@ def test_a_file_with_a_flipped_bit_is_never_used(state):
         os.urandom(512),
     ],
 )
-def test_junk_is_set_aside(state, junk):
+def test_malformed_state_file_is_reported_as_damaged_and_loads_as_none(state, junk):
     (state.path / "labels.json").write_bytes(junk)
     assert state.load("labels") is None
     assert [event for event, _ in state.warnings] == ["state.damaged"]
 
 
-def test_a_file_that_cannot_be_read_is_set_aside_too(state):
+def test_unreadable_state_file_is_reported_as_damaged_and_can_be_replaced(state):
     (state.path / "labels.json").mkdir()
     assert state.load("labels") is None
     assert [event for event, _ in state.warnings] == ["state.damaged"]
@@ -260,7 +260,7 @@ def test_an_identity_that_cannot_be_read_now_is_kept(where, machine, monkeypatch
     assert started(where)[0].node_id == before.node_id
 
 
-def test_a_directory_of_another_user_is_no_permission(where, monkeypatch):
+def test_inaccessible_state_directory_raises_no_permission(where, monkeypatch):
     def refuse(path, *_flags):
         raise PermissionError(13, "Permission denied")
 
@@ -269,7 +269,7 @@ def test_a_directory_of_another_user_is_no_permission(where, monkeypatch):
         StateDirectory(where)
 
 
-def test_a_directory_that_cannot_be_written_is_no_permission_from_the_start(where, machine, monkeypatch):
+def test_unwritable_state_directory_raises_no_permission_when_opened(where, machine, monkeypatch):
     before, _ = started(where)
     with monkeypatch.context() as unwritable:
         unwritable.setattr(os, "access", lambda *_arguments, **_options: False)
@@ -293,7 +293,7 @@ def test_a_directory_that_cannot_be_written_is_no_permission_from_the_start(wher
         "identity",
     ],
 )
-def test_a_whole_file_that_is_no_identity_is_reported_and_kept(where, machine, value):
+def test_invalid_identity_file_is_reported_and_kept_with_a_damaged_suffix(where, machine, value):
     directory = StateDirectory(where)
     directory.save(IDENTITY_FILE, value)
     identity = create_identity_for_new_run(directory, NOW_MS)
@@ -337,7 +337,7 @@ def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
     assert stored == {"node_id": identity.node_id.hex(), "generation": NOW_MS, "machine": "aaaa"}
 
 
-def test_a_generation_taken_while_running_is_the_floor_of_the_next_start(where, machine):
+def test_next_start_uses_a_higher_generation_than_any_saved_while_running(where, machine):
     directory = StateDirectory(where)
     identity = create_identity_for_new_run(directory, NOW_MS)
     save_identity(directory, attrs.evolve(identity, generation=NOW_MS + DAY_MS))
@@ -347,7 +347,7 @@ def test_a_generation_taken_while_running_is_the_floor_of_the_next_start(where, 
 
 
 @pytest.mark.parametrize(("stored", "same"), [(GENERATION_CAP - 1, True), (GENERATION_CAP, False)])
-def test_at_the_cap_a_new_node_begins(where, machine, stored, same):
+def test_new_node_id_is_created_when_the_generation_reaches_its_maximum(where, machine, stored, same):
     first, _ = started(where)
     directory = StateDirectory(where)
     save_identity(directory, attrs.evolve(first, generation=stored))
@@ -357,13 +357,13 @@ def test_at_the_cap_a_new_node_begins(where, machine, stored, same):
     assert second.generation == (GENERATION_CAP if same else NOW_MS)
 
 
-def test_a_clock_past_the_type_gives_the_last_generation_and_then_a_new_node(where, machine):
+def test_far_future_clock_gives_the_maximum_generation_and_then_a_new_node_id(where, machine):
     first, _ = started(where, 2**70)
     assert first.generation == GENERATION_CAP
     assert started(where)[0].node_id != first.node_id
 
 
-def test_a_copied_directory_is_a_new_node_and_the_original_stays(where, machine, tmp_path):
+def test_state_directory_copied_to_another_machine_gets_a_new_node_id(where, machine, tmp_path):
     first, _ = started(where)
     shutil.copytree(where, tmp_path / "copy")
     machine("bbbb\n")
@@ -377,7 +377,7 @@ def test_a_copied_directory_is_a_new_node_and_the_original_stays(where, machine,
 
 
 @pytest.mark.parametrize("unknown", ["", "\n", "uninitialized\n"])
-def test_a_machine_without_an_id_is_no_other_machine(where, machine, unknown):
+def test_missing_machine_id_does_not_change_the_node_id(where, machine, unknown):
     first, _ = started(where)
     machine(unknown)
     assert started(where)[0].node_id == first.node_id
@@ -395,7 +395,7 @@ def test_without_a_directory_each_start_is_a_new_node():
 # The lock
 
 
-def test_one_agent_at_a_time(where):
+def test_second_agent_cannot_open_a_state_directory_in_use(where):
     first = StateDirectory(where)
     with pytest.raises(StateInUse, match=str(where)) as caught:
         StateDirectory(where)
@@ -404,7 +404,7 @@ def test_one_agent_at_a_time(where):
     StateDirectory(where).close()
 
 
-def test_a_process_that_died_holds_nothing(where):
+def test_state_directory_lock_is_released_when_its_process_dies(where):
     holder = (
         "import sys, os, pathlib\n"
         "from shoal.agent.node.state.directory import StateDirectory\n"
@@ -436,7 +436,7 @@ def test_a_path_that_is_no_directory_is_a_configuration_error(tmp_path):
     assert (tmp_path / "file").read_text() == "precious"
 
 
-def test_a_disk_that_refuses_is_told_with_the_file(state):
+def test_failed_save_raises_an_error_that_names_the_file(state):
     (state.path / ".labels.draft").mkdir()
     with pytest.raises(StateUnusable, match=r"labels\.json cannot be used: Is a directory"):
         state.save("labels", {})
@@ -458,7 +458,7 @@ def test_every_file_is_for_this_user_alone_whatever_the_umask_is(where, umask):
     assert stat.S_IMODE(where.stat().st_mode) == 0o750
 
 
-def test_a_wider_mode_is_mended_and_told(where):
+def test_too_permissive_modes_are_fixed_with_a_warning(where):
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
     state.close()
@@ -472,7 +472,7 @@ def test_a_wider_mode_is_mended_and_told(where):
     state.close()
 
 
-def test_a_wider_mode_that_cannot_be_mended_gives_way_to_a_new_file(where, monkeypatch):
+def test_too_permissive_file_is_rewritten_if_chmod_fails(where, monkeypatch):
     """A file that root restored belongs to root, so the agent's user cannot change its mode."""
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
@@ -569,7 +569,7 @@ def test_a_directory_that_another_user_made_is_not_trusted(where, linked):
     assert list(place.iterdir()) == []
 
 
-def test_writers_in_several_threads_do_not_mix(tmp_path):
+def test_concurrent_saves_from_several_threads_leave_one_complete_value(tmp_path):
     """The event loop saves labels while a thread repeats a write that had failed."""
     state = StateDirectory(tmp_path / "state")
     state.queue_for_retry("labels", {"kept": 1})
@@ -598,7 +598,7 @@ def test_a_directory_that_every_user_may_replace_is_refused(tmp_path, depth):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: another user must own the link")
-def test_a_link_of_another_user_on_the_way_is_not_followed(tmp_path):
+def test_symlink_owned_by_another_user_in_the_state_path_is_refused(tmp_path):
     """The directory behind the link belongs to root, so checking only its owner is not enough."""
     (tmp_path / "etc" / "shoal").mkdir(parents=True)
     (tmp_path / "link").symlink_to(tmp_path / "etc")
@@ -612,7 +612,7 @@ def test_a_link_of_another_user_on_the_way_is_not_followed(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: another user must own the link")
-def test_a_path_that_is_turned_elsewhere_later_is_not_written_through(where, state, tmp_path):
+def test_state_directory_later_replaced_by_another_users_symlink_is_not_written_to(where, state, tmp_path):
     """The owner of a parent directory can replace the state directory by a link to one of root's directories."""
     state.save("labels", {"a": 1})
     where.rename(tmp_path / "aside")
@@ -658,7 +658,7 @@ LOADERS = {
     ("name", "value"),
     [*((name, 7) for name in LOADERS), ("claims", {"boot": "", "claims": [], "fence": float("inf")})],
 )
-async def test_a_file_of_another_shape_is_set_aside(state, where, name, value):
+async def test_state_file_with_the_wrong_structure_is_renamed_as_damaged(state, where, name, value):
     state.save(name, value)
     LOADERS[name](state)
     assert [event for event, _ in state.warnings] == ["state.damaged"]

@@ -36,7 +36,7 @@ def remount(disk, mode):
     subprocess.run(["mount", "-o", f"remount,{mode}", disk], check=True)
 
 
-def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_there_is_space(disk):
+def test_start_on_a_full_disk_keeps_the_node_id_and_saves_the_generation_later(disk):
     state = StateDirectory(disk / "state")
     first = create_identity_for_new_run(state, NOW_MS)
     state.close()
@@ -56,7 +56,7 @@ def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_the
     assert (third.node_id, third.generation) == (first.node_id, NOW_MS + 2)
 
 
-def test_a_read_only_disk_is_read_locked_and_written_when_it_can_be(disk):
+def test_start_on_a_read_only_disk_keeps_the_node_id_and_writes_after_a_remount(disk):
     first = create_identity_for_new_run(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     remount(disk, "ro")
@@ -84,7 +84,7 @@ def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     assert create_identity_for_new_run(StateDirectory(disk / "state"), 0).node_id == identity.node_id
 
 
-def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_file(disk):
+def test_write_on_a_full_disk_leaves_no_partial_file_and_is_reported_until_there_is_space(disk):
     state = StateDirectory(disk / "state")
     fill(disk)
     with pytest.raises(StateUnusable, match="No space left"):
