@@ -10,7 +10,7 @@ def awaited(agent):
     return sorted(peer["name"] for peer in agent.status()["missed"]), sorted(agent.call("keys_list")["gone"])
 
 
-def test_0_11_waits_for_the_same_machines_and_its_forget_counts(agents, directory, eventually):
+def test_release_0_11_and_current_agent_share_the_stored_list_of_absent_peers(agents, directory, eventually):
     releases = {"desk": TODAY, "old": OLD, "off": TODAY, "sold": TODAY}
     desk, old, off, sold = scene.start(agents, directory, **{name: (it, scene.PLAIN) for name, it in releases.items()})
     file = desk.state / "peers.json"

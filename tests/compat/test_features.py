@@ -15,7 +15,7 @@ def test_versions_are_compared_as_numbers(version, is_lacking):
     assert lacks_feature(version, "extend") is is_lacking
 
 
-def test_jobs_leave_out_a_node_that_is_too_old_for_them(agents, directory):
+def test_jobs_skip_a_node_whose_release_lacks_a_needed_feature(agents, directory):
     new, old = scene.start(agents, directory, new=(TODAY, scene.GPU_BOX), old=("78ccd073", scene.GPU_BOX))
     both, named, submitted, left_out = scene.run(
         TODAY,
@@ -38,14 +38,14 @@ def test_jobs_leave_out_a_node_that_is_too_old_for_them(agents, directory):
     assert "claim.granted" not in old.output()
 
 
-def test_an_own_agent_that_is_too_old_is_named(agent_of, tmp_path):
+def test_submit_asks_for_an_upgrade_when_the_local_agent_lacks_a_needed_feature(agent_of, tmp_path):
     (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH --time=10 --signal=USR1@60\ntrue\n")
     (outcome,) = scene.run(TODAY, agent_of("9aaedb20"), [f"submit -- {tmp_path}/job.sh"], "table")
     assert outcome["code"] == 5
     assert "the agent of this node has the older release 0.3.0; upgrade it to 0.4.0 for --signal" in outcome["err"]
 
 
-def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
+def test_max_time_is_enforced_and_extend_is_refused_in_a_cluster_with_release_0_3(agents, directory, eventually):
     old = scene.make(agents, directory, "old", "9aaedb20", scene.GPU_BOX).start().ready()
     new = scene.make(agents, directory, "new", TODAY, scene.GPU_BOX, seed=old)
     new.config.write_text(new.config.read_text() + '[claims]\nmax_time = "2h"\n')
@@ -69,13 +69,13 @@ def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
     assert (explained["code"], "--time of at most 2h" in explained["out"], fitting["code"]) == (6, True, 0)
 
 
-def test_find_with_spread_names_the_release_that_it_needs(agent_of):
+def test_find_pick_spread_on_an_older_agent_fails_with_the_required_release(agent_of):
     (outcome,) = scene.run(TODAY, agent_of("2a01ce46"), ["find --pick spread"], "table")
     assert outcome["code"] == 2
     assert "find with the pick spread needs release 0.7.0, but the agent has 0.6.0" in outcome["err"]
 
 
-def test_an_older_agent_refuses_a_health_function_and_a_stable_order_with_a_hint(agent_of):
+def test_older_agent_rejects_the_health_and_stable_arguments_with_an_upgrade_hint(agent_of):
     with agent_of("3e5c7697").client() as shoal:
         with (
             pytest.raises(BadArgument, match="does not know health=") as health,

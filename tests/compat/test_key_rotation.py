@@ -18,7 +18,9 @@ EARLIER = [
 
 @pytest.mark.parametrize("release", EARLIER)
 @pytest.mark.parametrize("today_rotates", [False, True])
-def test_a_rotation_reaches_an_agent_of_another_release(agents, directory, eventually, release, today_rotates):
+def test_key_rotation_completes_between_agents_of_different_releases(
+    agents, directory, eventually, release, today_rotates
+):
     leading, following = (TODAY, release) if today_rotates else (release, TODAY)
     leader, follower = scene.start(agents, directory, leader=(leading, scene.PLAIN), follower=(following, scene.PLAIN))
     (directory / "new.key").touch(0o600)

@@ -12,7 +12,7 @@ AGENTS = [TODAY, RELEASES[0], *(pytest.param(release, marks=marks_of(release)) f
 
 
 @pytest.mark.parametrize("release", AGENTS)
-def test_a_program_with_only_msgpack_works(agent_of, release):
+def test_client_works_with_msgpack_as_its_only_installed_dependency(agent_of, release):
     command = [*python(TODAY), scene.HERE / "light_client.py", agent_of(release).socket]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
     assert done.returncode == 0, done.stderr

@@ -22,7 +22,7 @@ def without_arrays(found):
     return {name: forms | {"array": None} for name, forms in found.items() if name not in CORRECTED}
 
 
-def test_the_answers_are_those_of_the_last_release_and_an_array_counts_as_a_list(agents, directory):
+def test_list_options_give_the_same_results_as_in_the_last_release(agents, directory):
     """The clusters are new, because other tests leave labels and failures in those of `agent_of`."""
     last, found = RELEASES[-1], {}
     for release, clients in ((last, [last]), (TODAY, [last, TODAY])):

@@ -46,7 +46,9 @@ def test_all_releases_share_members_labels_history_and_keys(agents, directory, e
 
 @pytest.mark.parametrize("release", WITH_CLAIMS)
 @pytest.mark.parametrize("today_asks", [False, True])
-def test_claims_across_releases(agents, directory, eventually, release, today_asks):
+def test_claims_are_granted_renewed_and_released_between_agents_of_different_releases(
+    agents, directory, eventually, release, today_asks
+):
     asking, owning = (TODAY, release) if today_asks else (release, TODAY)
     asker, owner = scene.start(agents, directory, asker=(asking, scene.PLAIN), owner=(owning, scene.GPU_BOX))
 
@@ -104,7 +106,7 @@ def test_held_claims_are_renewed_while_their_agents_are_upgraded_in_turn(agents,
     eventually(lambda: not owner.call("claims")["claims"], "the releases")
 
 
-def test_reserve_on_a_node_of_the_second_release(agents, directory, eventually):
+def test_reserve_gets_whole_gpus_but_no_gpu_fractions_from_an_early_release_node(agents, directory, eventually):
     asker, owner = scene.start(agents, directory, asker=(TODAY, scene.PLAIN), owner=("1004c0c", scene.GPU_BOX))
     with asker.client() as client:
         with client.reserve_group(2, gpus=1, node="owner") as group:
@@ -139,7 +141,7 @@ def test_an_upgrade_in_place_keeps_the_node_and_its_claims(agents, directory, ev
     assert asker.call("release", wanted)["released"]
 
 
-def test_an_older_node_sees_only_workers_that_serve_and_its_own_are_listed(agents, directory, eventually):
+def test_older_node_sees_only_ready_workers_and_newer_node_lists_the_older_nodes_workers(agents, directory, eventually):
     old, new = scene.start(agents, directory, old=("9aaedb20", scene.PLAIN), new=(TODAY, scene.PLAIN))
     with (
         old.client() as there,

@@ -8,7 +8,7 @@ from releases import TODAY
 OLD = "78ccd073"
 
 
-def test_waiters_of_both_releases_are_served_on_nodes_of_both(agents, directory, eventually):
+def test_waiting_requests_from_old_and_new_agents_are_granted_on_nodes_of_both_releases(agents, directory, eventually):
     old, new = scene.start(agents, directory, old=(OLD, scene.GPU_BOX), new=(TODAY, scene.GPU_BOX))
 
     def fill(*nodes):
@@ -50,7 +50,7 @@ def test_waiters_of_both_releases_are_served_on_nodes_of_both(agents, directory,
         assert [group.result() for group in groups] == [["new", "old"]] * 4
 
 
-def test_a_waiter_that_spares_graphics_is_served_by_a_node_of_0_9(agents, directory, eventually):
+def test_waiting_request_gets_a_gpu_on_a_0_9_node_instead_of_integrated_graphics(agents, directory, eventually):
     ryzen = {**scene.GPU_BOX, "gpu_display_only": True}
     old, new = scene.start(agents, directory, old=("5c0da870", scene.GPU_BOX), new=(TODAY, ryzen))
     assert old.call("claim", {"claim_id": "first", "gpus": 2, "ttl_s": 600})["granted"]

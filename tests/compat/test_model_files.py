@@ -12,7 +12,7 @@ CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2, "
 
 
 @pytest.mark.parametrize(("release", "context"), [("78ccd073", "4k context"), (TODAY, "512 context")])
-def test_a_folder_is_placed_and_reserved(agent_of, tmp_path, release, context):
+def test_model_given_as_a_folder_is_placed_and_reserved_by_old_and_current_agents(agent_of, tmp_path, release, context):
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))
     agent = agent_of(release)
 

@@ -24,7 +24,7 @@ def clients(agents, directory, release):
 
 
 @pytest.mark.parametrize("release", ["4f49efde", pytest.param("1004c0c", marks=pytest.mark.long)])
-def test_an_older_node_grants_and_an_older_own_agent_refuses(clients):
+def test_number_syntax_works_on_an_older_remote_node_but_is_rejected_by_an_older_local_agent(clients):
     new, old = clients
     listed = new.gpus(CHEAP)
     assert ([gpu["node"] for gpu in listed], listed.unanswered) == (["old", "old"], [])
@@ -43,7 +43,7 @@ def test_an_older_node_grants_and_an_older_own_agent_refuses(clients):
 
 
 @pytest.mark.parametrize("release", ["fa201070"])
-def test_an_older_node_follows_the_forms_and_an_older_own_agent_does_not(clients):
+def test_decimal_and_version_conditions_work_on_an_older_remote_node_but_not_an_older_local_agent(clients):
     new, old = clients
     with new.reserve(gpus=1, require="price<=0.5, nvidia_driver=550", wait=PATIENCE) as claim:
         assert claim.node == "old"

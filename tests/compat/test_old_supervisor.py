@@ -40,7 +40,9 @@ with supervise("web", count=2, command=server, cpus=0.1, node=sys.argv[1]) as su
         pytest.param(GUESSES, "box", 1, marks=pytest.mark.big),
     ],
 )
-def test_an_older_supervisor_gets_both_workers_on_one_node(agents, directory, release, node, logins):
+def test_older_supervisor_starts_two_workers_on_one_node_of_the_current_release(
+    agents, directory, release, node, logins
+):
     site = Installation(directory)
     site.install(release)
     log = directory / "logins"

@@ -23,7 +23,7 @@ WITH_OLDER_PROXY = [
 
 
 @pytest.mark.long
-def test_on_demand_workers_go_only_to_nodes_that_can_evict(agents, directory):
+def test_on_demand_workers_are_refused_on_nodes_too_old_to_evict_them(agents, directory):
     new, old = scene.start(agents, directory, new=(TODAY, scene.PLAIN), old=("3e5c7697", scene.GPU_BOX))
     too_old = "has the older release 0.7.0; upgrade it to 0.8.0 for --idle"
     # A job queue of release 0.7 asks like this, without the feature.
@@ -33,7 +33,7 @@ def test_on_demand_workers_go_only_to_nodes_that_can_evict(agents, directory):
 
 
 @pytest.mark.parametrize("release", WITH_OLDER_PROXY)
-def test_the_doctor_names_older_proxies_however_they_were_started(agents, directory, eventually, release):
+def test_doctor_reports_outdated_proxies_started_by_hand_or_by_systemd(agents, directory, eventually, release):
     def start(release, *words):
         line = [*python(release), "-m", "shoal.agent.cli", *words]
         process = stack.enter_context(subprocess.Popen(line, env=environment(), stdout=subprocess.PIPE, text=True))

@@ -17,7 +17,7 @@ with Client(sys.argv[1]) as client, client.replica() as replica:
 """
 
 
-def test_an_older_agent_and_replica_see_a_cordon_and_an_older_client_can_ask(agents, eventually):
+def test_only_for_node_looks_cordoned_to_older_agents_but_older_clients_can_request_it(agents, eventually):
     nas = agents("nas", node={"only_for": "backup"}, labels={"cpu_count": 64}).start().ready()
     old = agents("old", gossip={"seeds": [nas.address]}).of_release(BEFORE).start().ready()
     with old.client() as client:

@@ -4,7 +4,7 @@ import pytest
 from pinned_names import REASONS, Pin, current_pins, losses, recorded_pins
 
 
-def test_no_name_that_leaves_the_process_has_vanished():
+def test_every_pinned_externally_visible_name_still_exists():
     recorded = recorded_pins()
     assert {pin.sort for pin in recorded} == set(REASONS)
     lost = losses(recorded, current_pins(recorded))
@@ -15,7 +15,7 @@ def losses_between(recorded, current):
     return losses([*map(Pin.parse, recorded)], [*map(Pin.parse, current)])
 
 
-def test_additions_and_renamed_classes_are_no_loss():
+def test_added_names_and_renamed_classes_are_not_reported_as_missing():
     recorded = ["value: end start  # Span", "message end: cause"]
     current = ["value: end mark start  # Range", "message end: cause grace", "message pause"]
     assert losses_between(recorded, current) == []
@@ -30,5 +30,5 @@ def test_additions_and_renamed_classes_are_no_loss():
         (["event a.b: x y", "event a.b: x z"], ["event a.b: w y", "event a.b: x z"], "event a.b has lost x."),
     ],
 )
-def test_a_loss_is_reported_with_its_reason(recorded, current, beginning):
+def test_missing_pinned_name_is_reported_with_the_reason_it_is_pinned(recorded, current, beginning):
     assert losses_between(recorded, current) == [f"{beginning} {REASONS[beginning.split()[0]]}"]

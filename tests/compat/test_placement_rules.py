@@ -16,7 +16,7 @@ ADVICE = "the agent of this node has the older release 0.14.0; upgrade it to 0.1
 APART = {"anti_affinity": {"label": "zone"}}
 
 
-def test_an_older_agent_refuses_the_new_flags_with_advice(agent_of):
+def test_placement_rule_flags_fail_with_an_upgrade_hint_on_an_older_agent(agent_of):
     lines = {f"{query} --cpus 1 --spread zone --same zone": "--same" for query in ("find", "place", "explain")}
     for flag in ("--same", "--spread", "--anti-affinity", "--prefer"):
         lines[f"claim --anywhere --cpus 1 --copies 2 {flag} zone"] = flag
@@ -26,7 +26,7 @@ def test_an_older_agent_refuses_the_new_flags_with_advice(agent_of):
         assert (outcome["code"], outcome["err"]) == (2, f"shoal: {ADVICE} {flag}\n"), line
 
 
-def test_an_older_agent_refuses_the_new_keywords_with_advice(agent_of, monkeypatch, tmp_path):
+def test_placement_rule_options_raise_with_an_upgrade_hint_on_an_older_agent(agent_of, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with pytest.raises(BadArgument, match=f"{ADVICE} --anti-affinity"):
         submit(["true"], copies=2, options=APART, socket_path=agent_of(OLD).socket)
@@ -38,7 +38,7 @@ def test_an_older_agent_refuses_the_new_keywords_with_advice(agent_of, monkeypat
         pass
 
 
-def test_an_older_agent_still_grants_a_group_and_the_client_warns(agent_of):
+def test_client_warns_when_an_older_agent_grants_a_group_but_ignores_anti_affinity(agent_of):
     async def async_warnings():
         async with aio.Client(str(agent_of(OLD).socket)) as shoal, shoal.reserve_group(2, cpus=1, options=APART) as got:
             return got[0].warnings
@@ -53,7 +53,9 @@ def test_an_older_agent_still_grants_a_group_and_the_client_warns(agent_of):
             assert (claim.node, bool(claim.warnings)) == ("plain", False)
 
 
-def test_an_older_queue_keeps_a_stored_rule_and_an_older_node_takes_a_copy(agents, directory, eventually, request):
+def test_older_job_queue_obeys_the_anti_affinity_of_a_job_stored_by_the_current_release(
+    agents, directory, eventually, request
+):
     new, old = scene.start(agents, directory, new=(TODAY, scene.GPU_BOX), old=(OLD, scene.GPU_BOX | {"zone": "east"}))
     assert old.call("claim", {"claim_id": "busy", "gpus": 2, "ttl_s": 600})["granted"]
     request.addfinalizer(lambda: kill_all(directory / "home"))

@@ -21,7 +21,7 @@ from releases import RELEASES, marks_of, python
 
 
 @pytest.mark.parametrize("release", [pytest.param(each, marks=marks_of(each)) for each in RELEASES[-2:]])
-def test_a_check_fails_only_if_it_failed_in_the_release(release, tmp_path):
+def test_operations_on_public_value_classes_that_worked_in_a_release_still_work(release, tmp_path):
     stored = tmp_path / "pickles"
     before = json.loads(subprocess.check_output([*python(release), public_values.__file__, stored]))
     today = public_values.outcomes(pickle.loads(stored.read_bytes()))

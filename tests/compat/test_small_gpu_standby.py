@@ -52,13 +52,13 @@ def lab(agents, directory):
 
 
 @pytest.mark.long
-def test_a_move_is_planned_only_when_the_old_standby_has_gone(lab):
+def test_worker_move_to_a_better_gpu_is_planned_after_the_old_standby_supervisor_exits(lab):
     lab.standby.terminate()
     wait_until(lambda: "it moves to box" in lab.remark(), "the plan to move")
 
 
 @pytest.mark.big
-def test_a_restart_gets_the_card_and_the_old_standby_rolls_a_broken_update_back_onto_it(lab):
+def test_old_standby_supervisor_rolls_a_failed_update_back_onto_the_discrete_gpu(lab):
     lab.acting.terminate()
     restart = lab.supervise(TODAY, "--restart", *SERVER)
     wait_until(lambda: "box" in lab.serving(), "the successor")

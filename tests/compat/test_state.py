@@ -58,7 +58,7 @@ def install(release, state, peer, **machine):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_state_of_a_release_opens_whole(agents, directory, release):
+def test_state_directory_of_each_release_is_loaded_without_loss(agents, directory, release):
     agent = scene.make(agents, directory, "gpu-box", TODAY, scene.GPU_BOX)
     with socket.socket(type=socket.SOCK_DGRAM) as peer:
         peer.bind(("127.0.0.1", 0))
@@ -115,7 +115,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
 
 
 @pytest.mark.parametrize("release", RELEASES[5:])
-def test_after_a_reboot_the_gpu_of_a_supervised_worker_is_kept_for_it(agents, directory, release):
+def test_gpu_of_a_supervised_worker_is_reserved_for_its_replacement_after_a_reboot(agents, directory, release):
     agent = scene.make(agents, directory, "gpu-box", TODAY, scene.GPU_BOX)
     install(release, agent.state, "127.0.0.1:9", boot="an earlier one")
     agent.start().ready().call("uncordon")
@@ -125,7 +125,7 @@ def test_after_a_reboot_the_gpu_of_a_supervised_worker_is_kept_for_it(agents, di
 
 
 @pytest.mark.parametrize("release", [each for each in RELEASES if scene.has_grace(each)])
-def test_claims_keep_their_grace_periods_groups_and_idle_limits(agents, directory, release):
+def test_claims_stored_by_an_older_release_keep_grace_periods_groups_and_idle_limits(agents, directory, release):
     agent = scene.make(agents, directory, "gpu-box", TODAY, scene.GPU_BOX)
     install(release, agent.state, "127.0.0.1:9")
     claims = {each["claim_id"]: each for each in agent.start().ready().call("claims")["claims"]}

@@ -46,7 +46,7 @@ def test_with_an_older_library_or_agent_a_cancelled_worker_loses_its_claim_at_on
         subprocess.run(command, env=environment(), timeout=PATIENCE, check=True)
 
 
-def test_a_library_that_sends_no_timeout_gets_its_refusal_in_time(agents, directory):
+def test_older_client_that_sends_no_timeout_is_refused_before_it_times_out(agents, directory):
     (node,) = scene.start(agents, directory, new=(TODAY, scene.PLAIN))
     command = [*python("8e36826c"), "-c", HASTY_CLIENT, node.socket]
     subprocess.run(command, env=environment(), timeout=PATIENCE, check=True)

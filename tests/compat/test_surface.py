@@ -96,7 +96,7 @@ def holds(fact):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_all_that_a_release_offered_is_still_there(release):
+def test_every_public_name_flag_and_setting_of_each_release_still_exists(release):
     broken = [fact for fact in facts_of(release, "surface.txt") if not holds(fact)]
     assert [fact for fact in broken if not fact.startswith(EXCEPTED[release])] == [], "add; never rename or remove"
     assert [each for each in EXCEPTED[release] if not any(fact.startswith(each) for fact in broken)] == []
@@ -125,5 +125,5 @@ def test_no_released_call_has_a_new_required_argument(release):
         "route PUT /v1/members",
     ],
 )
-def test_a_break_is_noticed(fact):
+def test_compatibility_check_detects_a_removed_name_or_changed_signature(fact):
     assert not holds(fact)

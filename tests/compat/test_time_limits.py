@@ -6,7 +6,7 @@ from releases import TODAY
 from shoal.agent.errors import Refused
 
 
-def test_a_node_without_time_limits_grants_lists_and_is_cancelled(agents, directory, eventually):
+def test_claims_on_a_node_too_old_for_time_limits_can_be_granted_listed_and_cancelled(agents, directory, eventually):
     new, old = scene.start(agents, directory, new=(TODAY, scene.PLAIN), old=("78ccd073", scene.GPU_BOX))
     terms = {"ttl_s": 600, "time_s": 900, "grace_s": 30, "job": "17", "handover": "secret", "adopt_s": 600}
     claims = new.call("reserve", {"claim_id": "pair", "gpus": 1, "copies": 2, **terms})["claims"]

@@ -69,7 +69,7 @@ def pytest_runtest_makereport(item, call):
 
 
 @pytest.mark.big
-def test_hanging_tests_fail_and_clean_up(tmp_path):
+def test_hanging_test_fails_at_its_deadline_and_its_fixtures_clean_up(tmp_path):
     (tmp_path / "test_hanging.py").write_text(HANGING)
     (tmp_path / "conftest.py").write_text(SLOW_REPORT)
     plugins = [word for name in ("timeout", "trio", "xdist", "deadlines") for word in ("-p", name)]

@@ -42,5 +42,5 @@ def test_no_module_uses_the_global_generator():
         ("import random; random.SystemRandom().random()", set()),
     ],
 )
-def test_the_check_finds_each_form_of_import(source, names):
+def test_global_random_check_detects_each_form_of_import(source, names):
     assert global_functions(source) == names

@@ -99,11 +99,11 @@ def excepted():
     return {(f"shoal.{importer}", f"shoal.{module}".replace("shoal.attrs", "attrs")) for importer, module in pairs}
 
 
-def test_each_exception_is_still_in_the_code(late_imports):
+def test_each_import_contract_exception_matches_an_existing_lazy_import(late_imports):
     assert excepted() - set(late_imports) == set()
 
 
-def test_late_imports_name_existing_modules_and_keep_the_contracts(late_imports, monkeypatch):
+def test_lazy_imports_name_existing_modules_and_obey_the_import_contracts(late_imports, monkeypatch):
     roots = api.read_configuration(SETTINGS)["session_options"]["root_packages"]
     graph = grimp.build_graph(*roots, include_external_packages=True, cache_dir=None)
     assert [module for _, module in late_imports if module.startswith("shoal.") and module not in graph.modules] == []

@@ -31,7 +31,7 @@ def test_no_class_name_is_defined_twice_without_a_reason():
     assert Counter(names) - Counter(set(names)) == Counter(" ".join(SHARED_NAMES.values()).split())
 
 
-def test_only_the_composition_knows_all_rooms_of_the_agent():
+def test_only_daemon_parts_imports_the_node_cluster_and_net_packages_together():
     """Imports inside functions and imports for types count too."""
     graph = grimp.build_graph("shoal.agent", cache_dir=None)
 
@@ -56,7 +56,7 @@ def source(line, path):
     return resolve_name("." * line.level + (line.module or ""), package)
 
 
-def test_no_module_of_the_agent_imports_upwards_through_the_public_names():
+def test_agent_modules_do_not_import_reexported_names_from_the_package_root():
     """The layers contract ignores the lazy imports of `shoal.agent`, so it would miss `from .. import open_agent`."""
     found = {
         alias.name

@@ -55,7 +55,7 @@ def test_the_index_lists_every_page():
     assert {page for page in pages.PAGES if page.startswith("docs/")} - listed == set()
 
 
-def test_no_link_of_the_manual_leaves_it():
+def test_no_link_in_the_manual_points_outside_the_docs_folder():
     """The site has only docs/. A page names a source file in code marks instead."""
     manual = pages.TREE / "docs"
     targets = {(path.parent / link).resolve() for path in manual.rglob("*.md") for link in links(path)}
@@ -75,7 +75,7 @@ def test_every_page_that_a_hint_or_a_comment_names_exists():
     assert {path: dead for path, dead in found.items() if dead} == {}
 
 
-def test_a_dead_pointer_in_a_hint_is_found():
+def test_link_check_detects_a_missing_page_or_anchor_in_a_hint():
     hint = "see docs/README.md#start, docs/README.md#gone or docs/gone.md"
     assert list(dead_pointers(hint)) == ["docs/README.md#gone", "docs/gone.md"]
 

@@ -32,7 +32,7 @@ def locked(file):
         ("requirements-site.txt", ["zensical"]),
     ],
 )
-def test_a_lock_file_has_what_the_project_asks_for_with_hashes(file, wanted):
+def test_lock_files_pin_every_project_requirement_with_hashes(file, wanted):
     found = locked(file)
     for each in map(Requirement, wanted):
         assert name(each) in found, f"{each} is not locked: run deploy/lock"
@@ -44,7 +44,7 @@ def test_a_lock_file_has_what_the_project_asks_for_with_hashes(file, wanted):
     )
 
 
-def test_the_tests_run_on_what_users_run_on():
+def test_lock_file_pins_the_same_versions_as_the_runtime_lock_file():
     run, test = locked("requirements.txt"), locked("requirements-test.txt")
     assert {key: str(test[key][0]) for key in run} == {key: str(requirement) for key, (requirement, _) in run.items()}
 

@@ -46,7 +46,7 @@ def metric_of(name):
 
 
 @pytest.mark.parametrize("expression", [*expressions()])
-def test_each_name_is_a_metric_of_an_agent(expression):
+def test_alert_and_dashboard_queries_use_only_existing_metrics_and_labels(expression):
     names = set(_NAME.findall(expression)) - NOT_OURS
     assert {name for name in names if metric_of(name) is None} == set()
     grouped = {label.strip() for labels in _GROUPED.findall(expression) for label in labels.split(",")}
@@ -60,7 +60,7 @@ def test_each_name_is_a_metric_of_an_agent(expression):
 
 
 @pytest.mark.parametrize("expression", [*expressions()])
-def test_counters_are_read_as_rates(expression):
+def test_alert_and_dashboard_queries_read_counters_through_rate_or_increase(expression):
     """The value of a counter depends on the age of the agent and falls to 0 at a restart."""
     for name in _NAME.findall(expression):
         metric = metric_of(name)
@@ -68,7 +68,7 @@ def test_counters_are_read_as_rates(expression):
             assert re.search(rf"(rate|increase)\({name}[{{\[]", expression), name
 
 
-def test_each_alert_says_what_to_do():
+def test_each_alert_has_a_summary_a_todo_and_a_severity():
     names = [rule["alert"] for rule in rules()]
     assert len(set(names)) == len(names) > 10
     for rule in rules():
@@ -76,7 +76,7 @@ def test_each_alert_says_what_to_do():
         assert rule["labels"]["severity"] in {"warning", "critical"}
 
 
-def test_the_panels_do_not_overlap_and_show_what_matters():
+def test_dashboard_shows_all_required_metrics_in_panels_at_distinct_positions():
     shown = {name for panel in panels() for target in panel["targets"] for name in _NAME.findall(target["expr"])}
     without = {
         "shoal_build_info", "shoal_gpu_info", "shoal_joined", "shoal_warnings", "shoal_protocol_events_total",
@@ -89,7 +89,7 @@ def test_the_panels_do_not_overlap_and_show_what_matters():
 
 
 @pytest.mark.parametrize("metric", METRICS.values(), ids=METRICS)
-def test_names_follow_the_conventions(metric):
+def test_metric_names_follow_the_prometheus_conventions(metric):
     assert re.fullmatch(r"(shoal|process)_[a-z]+(_[a-z]+)*", metric.name)
     assert metric.name.endswith("_total") == (metric.kind is MetricKind.COUNTER)
     if metric.unit:
@@ -114,7 +114,7 @@ def counted_texts(folder):
             yield from (choice.value for choice in choices if isinstance(choice, ast.Constant))
 
 
-def test_every_counter_is_shown_from_zero():
+def test_every_counter_is_declared_so_that_it_is_exported_from_zero():
     of_gossip = {*counted_texts("gossip"), *counted_texts("agent/net")}
     assert "streams: too slow" in of_gossip
     assert of_gossip <= set(metrics.KNOWN_COUNTERS), "add them to agent/daemon/counter_names.py"

@@ -32,12 +32,12 @@ def unexplained_deadlines(source):
 
 
 @pytest.mark.parametrize("folder", ["integration", "system", "compat"])
-def test_a_short_deadline_has_a_reason(folder):
+def test_every_short_deadline_in_a_test_has_an_explaining_comment(folder):
     paths = sorted((TESTS / folder).rglob("*.py"))
     found = [f"{path}:{line}" for path in paths for line in unexplained_deadlines(path.read_text())]
     assert not found, "use PATIENCE of tests/deadlines.py, or say in a comment which time the test checks"
 
 
-def test_only_a_short_deadline_without_a_reason_is_found():
+def test_deadline_check_flags_only_short_deadlines_without_a_comment():
     source = "trio.fail_after(5)\neventually(done, within=10)\neventually(done, 90)\nfail_after(5)  # before it expires"
     assert list(unexplained_deadlines(source)) == [1, 2]

@@ -33,13 +33,13 @@ def pyright(tmp_path, *arguments):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_every_public_type_is_known(package, tmp_path):
+def test_pyright_reports_full_type_completeness_for_each_public_package(package, tmp_path):
     done = pyright(tmp_path, "--verifytypes", f"shoal.{package}", "--ignoreexternal")
     assert "Type completeness score: 100%" in done.stdout, done.stdout
 
 
 @pytest.mark.parametrize("package", [*PACKAGES, "agent.aio", "agent.cli", "agent.client", "agent.client.values"])
-def test_no_module_of_its_own_leaks_into_a_package(package):
+def test_packages_do_not_expose_modules_as_public_attributes(package):
     program = f"""
 import types
 import shoal.{package} as package
@@ -95,7 +95,7 @@ async def main() -> None:
 """
 
 
-def test_a_program_for_each_way_to_an_agent_passes_but_for_its_typo(tmp_path):
+def test_type_checker_reports_only_the_planted_typo_for_each_kind_of_client(tmp_path):
     files = []
     for number, opening in enumerate(OPENINGS):
         name = opening.partition(".")[0]

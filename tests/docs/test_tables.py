@@ -24,18 +24,18 @@ _PATH = re.compile(r"`((?:[\w-]+/)+|(?:[\w-]+/)*\w+\.py)`")
 
 
 @pytest.mark.parametrize("name", sorted(tables.TABLES))
-def test_a_generated_table_is_fresh(name):
+def test_generated_tables_in_the_docs_match_the_code(name):
     assert dict(tables.blocks()).get(name) == tables.TABLES[name]().strip(), "run: python tests/docs/tables.py"
 
 
-def test_the_openapi_file_is_fresh():
+def test_openapi_file_matches_the_code():
     fresh = tables.agent_tables.openapi()
     assert json.loads(fresh)["paths"]
     is_fresh = pages.read(tables.OPENAPI) == fresh  # pytest would take minutes to show the difference
     assert is_fresh, "run: python tests/docs/tables.py"
 
 
-def test_every_generated_table_stands_in_one_place():
+def test_every_generated_table_appears_exactly_once_in_the_docs():
     marked = sorted(name for name, _ in tables.blocks())
     assert marked == sorted(tables.TABLES), "TABLES in tests/docs/tables.py and the marks in the pages differ"
 
@@ -49,7 +49,7 @@ def test_every_label_has_a_probe_that_writes_it():
     assert label_tables.without_probe() == [], "write them, or see _COMPUTED in label_tables.py"
 
 
-def test_every_event_of_the_log_is_described_and_none_that_is_gone():
+def test_documented_log_events_are_exactly_those_that_the_code_writes():
     written, described = set(log_table.events_of_log()), set(log_table.EVENT_MEANINGS)
     assert written - described == set(), "add their meaning to EVENT_MEANINGS in log_table.py"
     assert described - written == set(), "no code writes them: remove them from EVENT_MEANINGS in log_table.py"
@@ -88,7 +88,7 @@ def test_every_module_and_folder_that_a_page_names_exists():
     assert gone == [], "they were moved or removed: correct the page"
 
 
-def test_every_function_on_the_ways_through_the_agent_is_in_its_module():
+def test_every_function_named_in_the_architecture_page_exists_in_its_module():
     text = pages.read("docs/internals/architecture.md")
     steps = re.findall(r"^([a-z_]+/[a-z_/]+) +([\w.]+)  ", text, re.MULTILINE)
     assert len(steps) > 20

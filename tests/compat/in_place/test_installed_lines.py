@@ -23,7 +23,7 @@ def agent(agents, directory):
 
 
 @pytest.mark.parametrize("release", WITH_INSTALL)
-def test_the_lines_of_a_release_serve_and_end_their_trial(agent, eventually, free_port, release):  # noqa: F811
+def test_services_installed_by_an_older_release_still_serve(agent, eventually, free_port, release):  # noqa: F811
     ports = {kind: free_port() for kind in installed_lines.PORTS}
     with installed_lines.new_home(agent) as home, contextlib.ExitStack() as stack:
         starts = installed_lines.install(release, home, ports)
@@ -63,7 +63,7 @@ def has_all_of(now, before):
 @pytest.mark.root
 @pytest.mark.needs("unshare", "systemd-analyze")  # systemd makes /etc/machine-id
 @pytest.mark.parametrize("release", WITH_INSTALL)
-def test_the_units_of_a_release_are_found_and_removed(agent, release):
+def test_uninstall_removes_the_units_that_an_older_release_installed(agent, release):
     with installed_lines.new_home(agent) as home:
         units = [unit.split("-")[1:] for unit in installed_lines.install(release, home, {})]
         commands = [installed_lines.start(TODAY, home, *words, "--uninstall") for words in units]

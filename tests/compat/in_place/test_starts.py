@@ -53,7 +53,7 @@ def states(agent):
 
 
 @pytest.mark.long
-def test_a_new_supervisor_works_with_a_running_queue_of_0_13(agent_with, site, directory):
+def test_current_supervisor_starts_workers_through_a_running_job_queue_of_release_0_13(agent_with, site, directory):
     agent = agent_with(RELEASE_0_13)
     start_queue(site, agent, directory)
     subprocess.run([*python(TODAY), "-c", TWO_WORKERS], env=site.variables, cwd=directory, check=True)
@@ -63,7 +63,9 @@ def test_a_new_supervisor_works_with_a_running_queue_of_0_13(agent_with, site, d
 @pytest.mark.big
 @pytest.mark.parametrize("has_new_queue", [False, True], ids=["own queue", "new queue"])
 @pytest.mark.parametrize("release", [RELEASE_0_12, RELEASE_0_13])
-def test_an_older_supervisor_works_right_after_its_agents_upgrade(agent_with, site, directory, release, has_new_queue):
+def test_older_supervisor_starts_workers_right_after_its_agent_is_upgraded(
+    agent_with, site, directory, release, has_new_queue
+):
     agent = agent_with(release)
     site.install(TODAY)
     agent.stop()

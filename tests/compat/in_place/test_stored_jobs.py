@@ -17,7 +17,7 @@ def ready(agent, name):
 
 
 @pytest.mark.parametrize("release", RELEASES[3:])
-def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
+def test_jobs_stored_by_an_older_release_run_to_completion_after_an_upgrade(agents, directory, eventually, release):
     agent = scene.make(agents, directory, "worker", TODAY, scene.GPU_BOX).start().ready()
     with stored_jobs.new_home() as home:
         stored_jobs.install(release, agent, home)
@@ -70,7 +70,7 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
 
 
 @pytest.mark.parametrize("release", [each for each in RELEASES if scene.has_dead_peers(each)])
-def test_a_log_that_a_release_marked_as_the_users_outlives_the_default_logs(tmp_path, release):
+def test_log_cleanup_keeps_a_log_that_an_older_release_marked_as_user_owned(tmp_path, release):
     folder = shutil.copytree(next((scene.HERE / release).glob("jobs/*/99.log")).parent, tmp_path / "logs")
     for log in folder.glob("*.log"):
         os.utime(log, (0, 0))

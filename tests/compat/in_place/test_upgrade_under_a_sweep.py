@@ -14,7 +14,7 @@ TASK = 'echo "$SHOAL_TASK" >>ran; while [ ! -e go ]; do sleep 0.1; done; echo "e
 
 
 @pytest.mark.parametrize("release", [pytest.param(each, marks=marks_of(each)) for each in RELEASES[3:]])
-def test_each_task_runs_once_and_is_done(agents, directory, release):
+def test_each_task_of_a_job_array_runs_exactly_once_across_an_upgrade(agents, directory, release):
     site = Installation(directory)
     site.install(release)
     near, far = scene.start(agents, directory, near=(release, scene.GPU_BOX), far=(release, scene.GPU_BOX))

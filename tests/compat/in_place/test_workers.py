@@ -49,7 +49,7 @@ def ending_all_jobs(site, agent):
 
 
 @pytest.mark.parametrize("release", [pytest.param(each, marks=marks_of(each)) for each in RELEASES[4:]])
-def test_a_supervised_worker_serves_on_through_an_upgrade(agents, directory, site, port, release):
+def test_supervised_worker_keeps_serving_through_an_in_place_upgrade(agents, directory, site, port, release):
     site.install(release)
     (agent,) = scene.start(agents, directory, box=(release, scene.GPU_BOX))
     line = [*site.command, "--socket", agent.socket, "supervise", "web", "--count", "1", "--gpus", "1", *SERVER]
@@ -77,7 +77,9 @@ def test_a_supervised_worker_serves_on_through_an_upgrade(agents, directory, sit
 
 @pytest.mark.long
 @pytest.mark.parametrize(("active", "standby"), [(TODAY, RELEASES[-1]), (RELEASES[-1], TODAY)])
-def test_a_standby_of_another_release_waits_and_takes_over(agents, directory, site, active, standby):
+def test_standby_supervisor_of_another_release_takes_over_when_the_active_supervisor_exits(
+    agents, directory, site, active, standby
+):
     site.install(TODAY)
     (agent,) = scene.start(agents, directory, box=(TODAY, scene.GPU_BOX))
     logs = {release: directory / f"{release}.log" for release in (active, standby)}
@@ -102,7 +104,7 @@ def test_a_standby_of_another_release_waits_and_takes_over(agents, directory, si
 
 
 @pytest.mark.parametrize("release", [pytest.param(RELEASES[3], marks=pytest.mark.big), WITH_WORKERS])
-def test_an_older_queue_runs_only_the_jobs_that_it_knows(agents, directory, site, port, release):
+def test_older_job_queue_leaves_jobs_waiting_that_need_a_newer_release(agents, directory, site, port, release):
     site.install(TODAY)
     (agent,) = scene.start(agents, directory, box=(TODAY, scene.GPU_BOX))
     agent.call("claim", {"claim_id": "busy", "gpus": 2, "ttl_s": 600})
@@ -126,7 +128,9 @@ def test_an_older_queue_runs_only_the_jobs_that_it_knows(agents, directory, site
 
 
 @pytest.mark.long
-def test_a_client_without_the_ssh_agent_replaces_a_queue_only_for_a_job_that_needs_it(agents, directory, site, port):
+def test_client_without_ssh_agent_upgrades_the_job_queue_only_when_a_job_needs_the_new_release(
+    agents, directory, site, port
+):
     site.install(WITH_WORKERS)
     (agent,) = scene.start(agents, directory, box=(TODAY, scene.GPU_BOX))
     with ending_all_jobs(site, agent):
@@ -139,7 +143,9 @@ def test_a_client_without_the_ssh_agent_replaces_a_queue_only_for_a_job_that_nee
 
 
 @pytest.mark.long
-def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agents, directory, site, port):
+def test_job_with_new_options_starts_on_a_node_only_after_its_agent_and_runner_are_upgraded(
+    agents, directory, site, port
+):
     site.install(TODAY)
     (directory / "there").mkdir()
     there = Installation(directory / "there")

@@ -28,12 +28,12 @@ async def run(backend, name, arguments, caller):
 @pytest.mark.parametrize(
     "call", ["observe", "fail", "override", "cordon", "forget", "join", "reload", "keys_rotate", "keys_invite", "leave"]
 )
-def test_what_reaches_beyond_the_own_labels_takes_an_administrator(backend, call):
+def test_admin_calls_are_refused_to_a_user_with_write_permission(backend, call):
     with pytest.raises(NoPermission, match="needs admin permission; this user has write permission"):
         api_for(backend).request(api_for(backend).get_call(call), {}, MEMBER)
 
 
-async def test_the_configuration_may_give_a_call_to_the_group(backend):
+async def test_group_calls_setting_lets_the_socket_group_make_a_listed_admin_call(backend):
     with pytest.raises(NoPermission) as refused:
         await run(backend, "fail", {"node": N2, "failure": "exec-crash"}, MEMBER)
     assert 'api.group_calls = ["fail"]' in refused.value.hint
@@ -46,7 +46,7 @@ async def test_the_configuration_may_give_a_call_to_the_group(backend):
 @pytest.mark.parametrize(
     "labels", [{"arch": "arm64"}, {"gpu_count": 8}, {"rack": 7, "ram_mb": 4_000_000}, {"tool_docker": True}]
 )
-async def test_what_detection_knows_is_overruled_by_administrators_only(backend, labels):
+async def test_overriding_a_detected_label_needs_admin_or_labels_override_permission(backend, labels):
     with pytest.raises(NoPermission, match=r"which (detection did not find|was detected as 'amd64')"):
         await run(backend, "labels_set", {"labels": labels}, MEMBER)
     assert backend.operator_labels == {}, "all or none"
@@ -66,13 +66,13 @@ async def test_a_label_that_changes_capacity_needs_an_administrator(backend):
     assert backend.operator_labels == {"system_reserve_mb": 2048}
 
 
-async def test_own_labels_are_for_the_group(backend):
+async def test_socket_group_member_can_set_and_unset_custom_labels(backend):
     await run(backend, "labels_set", {"labels": {"rack": 7, "team/role": "web"}}, MEMBER)
     await run(backend, "labels_unset", {"keys": ["rack"]}, MEMBER)
     assert backend.operator_labels == {"team/role": "web"}
 
 
-async def test_what_an_administrator_said_of_the_node_is_not_for_the_group(backend):
+async def test_socket_group_member_cannot_change_labels_set_by_an_administrator_or_the_configuration(backend):
     await run(backend, "labels_set", {"labels": {"quarantine": "yes"}}, ADMIN)
     backend.operator_labels["rack"] = backend.configured["rack"] = 1
     before = dict(backend.operator_labels)
@@ -89,7 +89,7 @@ async def test_what_an_administrator_said_of_the_node_is_not_for_the_group(backe
     assert backend.operator_labels == {"rack": 2}
 
 
-def test_what_can_be_given_is_what_administrators_have():
+def test_group_calls_setting_accepts_only_delegable_admin_calls():
     levels = {call.name: call.level for call in api_for(None).calls}
     assert {levels[name] for name in GROUP_CALLS if name != "labels_override"} == {Level.ADMIN}
     assert levels["labels_set"] is Level.WRITE
@@ -103,7 +103,7 @@ def test_what_can_be_given_is_what_administrators_have():
             Config.of({"api": {"group_calls": wrong}})
 
 
-def test_every_call_that_changes_something_is_logged_with_its_user(backend):
+def test_every_call_that_changes_state_is_marked_for_the_audit_log(backend):
     calls = {call.name for call in api_for(None).calls if isinstance(call, Command) and call.writes}
     assert {call.name for call in api_for(None).calls if isinstance(call, Command)} - calls == {
         "wait",
@@ -117,7 +117,7 @@ def test_every_call_that_changes_something_is_logged_with_its_user(backend):
     }
 
 
-async def test_the_log_of_a_real_connection(backend, connect, serving):
+async def test_audit_log_records_write_calls_with_their_outcome_and_skips_reads(backend, connect, serving):
     with capture_logs() as logs:
         async with connect() as client:
             await client.ask("labels_set", {"labels": {"rack": 7}})
@@ -131,7 +131,7 @@ async def test_the_log_of_a_real_connection(backend, connect, serving):
     assert {line["event"] for line in logs} == {"api.write"}
 
 
-async def test_a_stream_that_writes_has_a_line_at_its_end(connect, serving, eventually):
+async def test_claim_held_stream_is_audit_logged_when_it_closes(connect, serving, eventually):
     with capture_logs() as logs:
         async with connect() as client:
             await client.send({"id": 1, "call": "claim_held", "args": {"claim_id": "a"}})
@@ -142,7 +142,7 @@ async def test_a_stream_that_writes_has_a_line_at_its_end(connect, serving, even
     assert (line["call"], line["arg_claim_id"], line["outcome"]) == ("claim_held", "a", "cancelled")
 
 
-def test_keys_are_never_logged_and_what_is_long_is_cut(backend):
+def test_audit_log_omits_keys_and_truncates_long_arguments(backend):
     api = api_for(backend)
     with capture_logs() as logs:
         for name in ("keys_install", "keys_rotate"):
@@ -153,7 +153,7 @@ def test_keys_are_never_logged_and_what_is_long_is_cut(backend):
     assert max(len(str(line)) for line in logs) < 500
 
 
-def test_a_flood_of_refused_calls_hides_no_other_line(backend):
+def test_flood_of_refused_calls_does_not_suppress_other_audit_log_lines(backend):
     api = api_for(backend)
     cordon, labels, release = map(api.get_call, ("cordon", "labels_set", "release"))
     with capture_logs() as logs:
@@ -170,7 +170,7 @@ def test_a_flood_of_refused_calls_hides_no_other_line(backend):
     assert len(logs) == 61 + 1000
 
 
-def test_runs_of_a_busy_runtime_are_summed(backend):
+def test_repeated_observe_calls_are_logged_as_one_count_per_user(backend):
     audit, observe = AuditLog(backend), api_for(backend).get_call("observe")
     with capture_logs() as logs:
         for _ in range(50):

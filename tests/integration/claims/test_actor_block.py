@@ -25,7 +25,7 @@ def agent(tmp_path):
 
 
 @pytest.mark.parametrize("kind", [None, Client, TrioClient])
-def test_a_blocking_actor_starts_serves_and_keeps_its_claim_while_it_stops(agent, kind):
+def test_actor_on_a_blocking_client_becomes_ready_and_keeps_its_claim_while_stopping(agent, kind):
     with kind(agent.socket_path) if kind else agent.replica() as shoal:
         with shoal.actor("model", "h:1", shoal.claim("one", cpus=1), labels={"size": 7}) as actor:
             assert states(agent) == [("one", "starting", 7)]
@@ -41,7 +41,7 @@ def test_a_blocking_actor_starts_serves_and_keeps_its_claim_while_it_stops(agent
         assert not agent.claims()
 
 
-def test_a_failed_load_leaves_nothing_behind(agent):
+def test_exception_in_the_actor_block_removes_the_worker_and_releases_the_claim(agent):
     with pytest.raises(MemoryError), agent.actor("model", "h:1", agent.claim("one", cpus=1)) as actor:
         raise MemoryError
     assert (states(agent), agent.claims()) == ([], [])
@@ -49,7 +49,7 @@ def test_a_failed_load_leaves_nothing_behind(agent):
         actor.ready()
 
 
-def test_an_actor_that_is_cancelled_during_a_load_that_blocks_its_loop_is_never_ready_and_knows_its_grace(agent):
+def test_actor_cancelled_while_blocking_its_event_loop_never_becomes_ready(agent):
     async def main():
         async with aio.Client(agent.socket_path) as shoal, shoal.actor("model", "h:1", claim) as actor:
             agent.cancel("one")
@@ -73,7 +73,7 @@ async def test_an_embedded_agents_actor_adopts_a_claim_of_another_node(open_lab)
         assert (states(lab["box"]), lab.held()) == ([], {})
 
 
-async def test_a_load_that_ends_while_the_agent_is_down_is_not_lost(open_lab):
+async def test_actor_that_reports_ready_while_the_agent_is_down_is_ready_after_the_restart(open_lab):
     async with open_lab(box=1) as lab:
         with TrioClient(lab["box"].socket_path) as shoal:
             async with shoal.actor("model", "h:1", await lab["box"].claim("one", gpus=1)) as actor:

@@ -52,13 +52,13 @@ class Member:
         return [claim.uid for claim in self.lab.books("box").ledger] == [UID]
 
 
-def test_the_write_calls_are_those_that_have_a_use():
+def test_every_write_call_has_a_usage_scenario_in_this_file():
     assert {f"use_{name}" for name in WRITE_CALLS} == {name for name in globals() if name.startswith("use_")}
 
 
 @pytest.mark.parametrize("home", ["box", "desk"])
 @pytest.mark.parametrize("name", WRITE_CALLS)
-async def test_a_member_uses_each_write_call(open_lab, wire_of, monkeypatch, name, home):
+async def test_socket_group_member_can_make_each_write_call(open_lab, wire_of, monkeypatch, name, home):
     use = globals()[f"use_{name}"]
     groups = frozenset({os.getgid()})
     monkeypatch.setattr("shoal.agent.api.socket.listener.look_up_group_id", lambda _name: os.getgid())

@@ -72,7 +72,7 @@ def open_desk(open_lab, monkeypatch):
     return open_desk
 
 
-async def test_with_free_capacity_all_claims_travel_at_once_and_spread(open_desk):
+async def test_concurrent_requests_claim_in_parallel_and_spread_when_capacity_is_free(open_desk):
     async with open_desk(a=4, b=4) as (lab, desk):
         desk.held_back = {"claim"}
         await desk.ask(*"123456", options={"pick": "spread"})
@@ -97,7 +97,7 @@ async def test_requests_beyond_the_capacity_claim_nothing_and_queue_in_order(ope
             assert sorted(await desk.nodes(count)) == [*"12345"[:count]]
 
 
-async def test_a_request_that_has_overtaken_an_older_one_gives_it_the_last_gpu(open_desk):
+async def test_younger_request_that_got_the_last_gpu_first_releases_it_for_the_older_request(open_desk):
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"old"}
         await desk.ask("old", "young")
@@ -112,7 +112,7 @@ async def test_a_request_that_has_overtaken_an_older_one_gives_it_the_last_gpu(o
 
 
 @pytest.mark.parametrize(("cancelled", "served"), [("old", "young"), ("young", "old")])
-async def test_a_cancelled_request_leaves_no_claim_and_holds_nobody_up(open_desk, cancelled, served):
+async def test_cancelled_request_leaves_no_claim_and_does_not_block_the_other_request(open_desk, cancelled, served):
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"old"}
         await desk.ask("old", "young")
@@ -141,7 +141,7 @@ async def test_cancel_finds_a_request_that_has_not_queued_yet(open_desk, cancell
         await lab.until(lambda: {claim_id[0] for claim_id in lab.held()["a"]} == others)
 
 
-async def test_cancelling_an_own_request_does_not_wait_for_a_silent_node(open_desk):
+async def test_cancelling_a_local_request_does_not_wait_for_an_unresponsive_node(open_desk):
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"a"}
         await desk.ask("1", "2")
@@ -157,7 +157,9 @@ async def test_cancelling_an_own_request_does_not_wait_for_a_silent_node(open_de
 
 @pytest.mark.parametrize("progress", [False, True])
 @pytest.mark.parametrize("phase", ["searching", "queued", "claiming"])
-async def test_a_waiter_has_its_verdict_when_cancel_answers_although_its_node_is_silent(open_desk, phase, progress):
+async def test_waiting_client_is_notified_before_cancel_returns_even_if_the_node_is_unresponsive(
+    open_desk, phase, progress
+):
     """A client without the verdict would restore its request after a crash of the agent."""
     async with open_desk(a=1) as (lab, desk):
         if phase == "searching":
@@ -184,14 +186,14 @@ async def test_a_waiter_has_its_verdict_when_cancel_answers_although_its_node_is
         await lab.until(lambda: "second" not in lab.held().get("a", ()) and not lab.waiting())
 
 
-def test_a_cancellation_outlasts_a_later_end_of_the_wait():
+def test_cancelled_outcome_of_a_waiting_request_is_not_overwritten_by_a_later_outcome():
     call = waitlist._WaiterMailbox(request=None)
     call.stop(waitlist.CANCELLED)
     call.stop(waitlist.ReserveOutcome(is_outdated=True))
     assert call.end is waitlist.CANCELLED
 
 
-async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_back(open_desk, monkeypatch):
+async def test_request_cancelled_just_as_its_search_succeeds_releases_its_claim(open_desk, monkeypatch):
     search = burst.SearchBurst.search
 
     async def search_and_cancel(*arguments):
@@ -206,7 +208,9 @@ async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_ba
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-async def test_a_claim_that_was_kept_back_is_renewed_or_replaced(open_desk, monkeypatch, is_lost):
+async def test_claim_delayed_behind_an_older_request_is_renewed_or_replaced_before_delivery(
+    open_desk, monkeypatch, is_lost
+):
     monkeypatch.setattr(burst, "_FRESH_SECONDS", 0)
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"old"}
@@ -221,7 +225,7 @@ async def test_a_claim_that_was_kept_back_is_renewed_or_replaced(open_desk, monk
         assert desk.answers["young"]["claims"][0]["fence"] == lab.books("a").ledger.get("young").fence
 
 
-async def test_a_burst_leaves_a_silent_node_and_returns_when_it_answers(open_desk):
+async def test_concurrent_requests_skip_an_unresponsive_node_until_it_responds_again(open_desk):
     async with open_desk(a=8, b=8, stalls_after=2) as (lab, desk):
         desk.held_back = {"a", "1"}
         await desk.ask("1", "2", options=PREFER_A)
@@ -237,7 +241,7 @@ async def test_a_burst_leaves_a_silent_node_and_returns_when_it_answers(open_des
         assert (await desk.nodes(4))["4"] == "a"
 
 
-async def test_a_burst_that_goes_on_uses_a_node_again_once_the_node_answers(open_desk):
+async def test_continuing_burst_of_requests_uses_a_node_again_once_the_node_responds(open_desk):
     async with open_desk(a=8, b=8, stalls_after=2) as (lab, desk):
         desk.held_back = {"a", "1"}  # the first request never gets an answer, so the burst does not end
         await desk.ask("1", "2", options=PREFER_A)
@@ -250,7 +254,7 @@ async def test_a_burst_that_goes_on_uses_a_node_again_once_the_node_answers(open
         assert ("a", "3") in desk.sent("claim")
 
 
-async def test_a_silent_node_of_a_full_cluster_keeps_no_request_out_of_the_queue(open_desk):
+async def test_requests_enter_the_wait_queue_of_a_full_cluster_despite_an_unresponsive_node(open_desk):
     async with open_desk(a=1, b=1, stalls_after=2) as (lab, desk):
         for node in "ab":
             await lab.call("desk", "claim", node=node, claim_id=f"on-{node}", gpus=1)
@@ -261,7 +265,7 @@ async def test_a_silent_node_of_a_full_cluster_keeps_no_request_out_of_the_queue
         assert await desk.nodes(1) == {"1": "b"}
 
 
-async def test_the_only_free_node_is_awaited_and_a_short_wait_ends_meanwhile(open_desk):
+async def test_requests_wait_for_the_only_free_node_to_respond_unless_their_timeout_expires(open_desk):
     async with open_desk(a=4, stalls_after=1) as (lab, desk):
         desk.held_back = {"a"}
         await desk.ask("1", "2")
@@ -276,7 +280,7 @@ async def test_the_only_free_node_is_awaited_and_a_short_wait_ends_meanwhile(ope
         assert not desk.sent("ticket")
 
 
-async def test_a_wait_group_with_capacity_to_spare_runs_empty_before_new_requests_search(open_desk, monkeypatch):
+async def test_wait_queue_with_spare_capacity_drains_before_new_requests_search_directly(open_desk, monkeypatch):
     monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 0.05)
     monkeypatch.setattr(waitlist, "_SERVED_SECONDS", 600)
     async with open_desk(a=8) as (lab, desk):
@@ -293,7 +297,7 @@ async def test_a_wait_group_with_capacity_to_spare_runs_empty_before_new_request
         assert not desk.coordinator.waitlist.wait_groups
 
 
-async def test_a_short_wait_outlasts_a_slow_gpu_driver_also_behind_an_equal_request(open_desk, monkeypatch):
+async def test_request_with_a_short_timeout_is_granted_despite_a_slow_gpu_driver(open_desk, monkeypatch):
     monkeypatch.setattr(coordinator, "_LEAST_WAIT_SECONDS", 0)
     monkeypatch.setattr(slow_drivers, "_SPARE_SECONDS", 600)
     async with open_desk() as (lab, desk):
@@ -305,7 +309,7 @@ async def test_a_short_wait_outlasts_a_slow_gpu_driver_also_behind_an_equal_requ
         assert await desk.nodes(2) == {"1": "a", "2": "a"}
 
 
-async def test_a_request_that_has_waited_before_goes_ahead_of_a_burst(open_desk, monkeypatch):
+async def test_request_with_earlier_waiting_time_is_granted_before_newer_concurrent_requests(open_desk, monkeypatch):
     async def believed(_self, _request, began, wait):
         return began - wait.waited_s
 

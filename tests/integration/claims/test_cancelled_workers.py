@@ -27,7 +27,7 @@ async def cancelled_worker(lab, claim_id, seconds, task_status):
 
 
 @pytest.mark.parametrize("kind", ["claim", "same id", "hold", "reserve", "group"])
-async def test_it_is_granted_when_the_workers_have_stopped(open_lab, kind):
+async def test_request_without_wait_is_granted_once_the_cancelled_workers_have_stopped(open_lab, kind):
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         shoal = lab["desk"]
         await nursery.start(cancelled_worker, lab, "one", 0.2)
@@ -44,7 +44,7 @@ async def test_it_is_granted_when_the_workers_have_stopped(open_lab, kind):
                 assert lab.held() == {"box": ["next"]}
 
 
-async def test_it_is_refused_at_once_if_the_stop_would_not_help(open_lab):
+async def test_request_is_refused_at_once_if_the_stopping_worker_would_not_free_enough(open_lab):
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab["box"].claim("stays", gpus=[0])
         await nursery.start(cancelled_worker, lab, "one", math.inf)
@@ -57,7 +57,7 @@ async def test_it_is_refused_at_once_if_the_stop_would_not_help(open_lab):
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-async def test_the_refusal_after_a_slow_stop_names_wait(open_lab, monkeypatch, copies):
+async def test_refusal_suggests_wait_when_a_cancelled_worker_stops_too_slowly(open_lab, monkeypatch, copies):
     monkeypatch.setattr(cancelled_workers, "STOP_WAIT_SECONDS", 1)
     async with open_lab(desk=0, box=copies) as lab, trio.open_nursery() as nursery:
         await nursery.start(cancelled_worker, lab, "one", math.inf)
@@ -67,7 +67,7 @@ async def test_the_refusal_after_a_slow_stop_names_wait(open_lab, monkeypatch, c
         nursery.cancel_scope.cancel()
 
 
-async def test_hold_is_refused_within_a_short_timeout(open_lab):
+async def test_hold_is_refused_before_a_short_client_timeout_while_a_worker_is_stopping(open_lab):
     def refusal():
         with Client(lab["desk"].socket_path, timeout=1.5) as hasty, hasty.hold("next", node="box", gpus=1) as claim:
             return claim.reason

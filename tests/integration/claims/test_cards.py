@@ -39,7 +39,7 @@ async def granted(lab, claim_id, **wanted):
 
 
 @pytest.mark.usefixtures("_no_gossip_of_claims")
-async def test_a_view_that_is_behind_gives_no_minor_card_too_early(open_lab):
+async def test_stale_view_does_not_grant_a_small_gpu_while_a_large_gpu_is_free(open_lab):
     async with open_lab(desk=0) as lab:
         await add(lab, a="dgx", b="dgx")
         await granted(lab, "one", node="a")
@@ -51,7 +51,7 @@ async def test_a_view_that_is_behind_gives_no_minor_card_too_early(open_lab):
 
 
 @pytest.mark.usefixtures("_no_gossip_of_claims")
-async def test_the_minor_card_is_granted_if_the_others_only_looked_free(open_lab):
+async def test_small_gpu_is_granted_when_the_large_gpus_turn_out_to_be_claimed(open_lab):
     async with open_lab(desk=0) as lab:
         await add(lab, a="dgx")
         await lab.call("a", "claim", claim_id="unseen", gpus=2)
@@ -59,7 +59,7 @@ async def test_the_minor_card_is_granted_if_the_others_only_looked_free(open_lab
 
 
 @pytest.mark.parametrize(("waiters", "copies", "minor"), [(4, 1, 0), (6, 1, 2), (1, 4, 0), (1, 5, 1)])
-async def test_waiters_take_the_large_cards_of_all_nodes_first(open_lab, waiters, copies, minor):
+async def test_waiting_requests_get_the_large_gpus_of_all_nodes_before_any_small_gpu(open_lab, waiters, copies, minor):
     got = []
 
     async def wait(number):
@@ -77,7 +77,7 @@ async def test_waiters_take_the_large_cards_of_all_nodes_first(open_lab, waiters
         assert (len(set(got)), sum(gpu == MINOR for _, gpu in got)) == (waiters * copies, minor)
 
 
-async def test_vllm_gets_an_old_card_only_if_there_is_no_other_or_the_user_chose_it(open_lab):
+async def test_vllm_gets_an_unsupported_old_gpu_only_as_a_last_resort_or_on_request(open_lab):
     async with open_lab(desk=0) as lab:
         await add(lab, old="old", mixed="mixed")
         task = {"description": VLLM}
@@ -91,7 +91,7 @@ async def test_vllm_gets_an_old_card_only_if_there_is_no_other_or_the_user_chose
         assert "vLLM needs compute capability 7.5" in only_old["warnings"][0]
 
 
-async def test_the_doctor_names_a_minor_card_until_it_is_reserved(open_lab):
+async def test_doctor_suggests_reserving_a_small_gpu_until_it_is_in_reserve_gpus(open_lab):
     async with open_lab() as lab:
         await lab.add("a", labels={"kind": "dgx"})
         await lab.add("b", labels={"kind": "dgx"}, reserve={"gpus": [MINOR]})
@@ -101,7 +101,7 @@ async def test_the_doctor_names_a_minor_card_until_it_is_reserved(open_lab):
         assert "reserve.gpus" not in b[0]["what"]
 
 
-async def test_the_same_gpu_name_holds_for_each_card(open_lab, monkeypatch):
+async def test_same_gpu_name_rule_is_checked_for_each_gpu_of_a_mixed_node(open_lab, monkeypatch):
     unnamed = layers.expand_gpu_groups
     monkeypatch.setattr(
         layers,

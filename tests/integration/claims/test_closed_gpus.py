@@ -23,7 +23,7 @@ def agent():
     ("wanted", "asks"),
     [({}, False), ({"requirement": "gpu_nvidia"}, False), ({"requirement": "render"}, True), ({"node": "desk"}, True)],
 )
-def test_the_gpus_count_only_for_a_job_that_asks(agent, wanted, asks):
+def test_gpus_of_an_only_for_node_count_only_for_jobs_that_request_that_node(agent, wanted, asks):
     assert (options_restricted_to_gpu_type(agent, parse_job_options(["true"], **wanted), "a100") is not None) == asks
     spec = SimpleNamespace(request={"task": {"command": ["vllm", "serve", "org/model"]}, **wanted})
     assert may_engine_run_without_estimated_resources(agent, spec, has_model=False) != asks

@@ -21,7 +21,7 @@ async def reserve(lab, asker, **wanted):
     return answer["reason"] or answer["claims"][0]["name"]
 
 
-async def test_only_a_claim_that_asks_is_granted_and_the_others_hear_how(open_lab):
+async def test_only_for_node_grants_only_claims_that_request_it_and_explains_other_refusals(open_lab):
     async with open_lab(box=0) as lab:
         nas = await lab.add("nas", 1, node=CLOSED)
         nas_id = nas.show().node_id
@@ -59,7 +59,7 @@ async def test_only_a_claim_that_asks_is_granted_and_the_others_hear_how(open_la
         assert texts[0].endswith(f"{ADVICE}; no node that could take it is open for work")
 
 
-async def test_the_owner_refuses_the_claim_and_the_ticket_of_a_stale_view(open_lab):
+async def test_only_for_node_itself_refuses_claims_and_queue_entries_that_do_not_request_it(open_lab):
     async with open_lab(box=0) as lab:
         nas = await lab.add("nas", node=CLOSED)
         record, caller = lab["box"].view.get(nas.token[0]), Caller(os.getuid(), frozenset(), Level.WRITE)
@@ -71,7 +71,7 @@ async def test_the_owner_refuses_the_claim_and_the_ticket_of_a_stale_view(open_l
             assert answer["reason"] == ADVICE
 
 
-async def test_a_restart_closes_a_node_at_once_and_keeps_its_claims_and_those_who_wait_for_it(open_lab):
+async def test_restart_with_only_for_hides_the_node_at_once_and_keeps_its_claims_and_waiters(open_lab):
     async with open_lab(box=0, nas=0) as lab, trio.open_nursery() as nursery:
         assert await reserve(lab, "box", node="nas", cpus=8, claim_id="running") == "nas"
         nursery.start_soon(lambda: reserve(lab, "box", node="nas", wait_s=True, claim_id="next"))
@@ -91,7 +91,7 @@ async def test_a_restart_closes_a_node_at_once_and_keeps_its_claims_and_those_wh
         await lab.until(lambda: lab.held() == {"nas": ["next"]})
 
 
-async def test_the_label_is_true_unless_it_is_set(open_lab):
+async def test_only_for_label_defaults_to_true_unless_set_explicitly(open_lab):
     async with open_lab() as lab:
         nas = await lab.add("nas", node=CLOSED)
         nas.set_labels({"backup": "weekly"})
@@ -101,7 +101,9 @@ async def test_the_label_is_true_unless_it_is_set(open_lab):
         assert (nas.show().get("backup"), nas.show().only_for) == (True, "backup")
 
 
-async def test_work_waits_for_disk_space_while_another_path_hangs(open_lab, monkeypatch, tmp_path):
+async def test_claim_is_granted_when_disk_space_returns_even_while_statvfs_hangs_on_another_path(
+    open_lab, monkeypatch, tmp_path
+):
     hung, unblocked, calls, free_mb = str(tmp_path / "hung"), threading.Event(), [], {"/scratch": 5000}
 
     def statvfs(path):

@@ -49,7 +49,7 @@ async def is_waiting(lab, waiters):
 
 
 @pytest.mark.parametrize("graphics", ["broadcom", "intel"])
-async def test_a_waiter_gets_the_real_gpu_when_it_is_free(home, graphics):
+async def test_waiting_request_skips_integrated_graphics_and_gets_the_discrete_gpu_when_freed(home, graphics):
     async with home(pi=graphics) as (lab, waiters):
         assert await is_waiting(lab, waiters)
         await lab.call("desk", "release", claim_id="first")
@@ -58,12 +58,12 @@ async def test_a_waiter_gets_the_real_gpu_when_it_is_free(home, graphics):
 
 
 @pytest.mark.parametrize("vendor", ["apple", "nvidia", "amd"])
-async def test_a_processor_that_runs_models_is_a_real_gpu(home, vendor):
+async def test_integrated_gpu_that_can_run_models_is_granted_like_a_discrete_gpu(home, vendor):
     async with home(pi=vendor) as (lab, _):
         assert await reserve(lab) == ["pi"]
 
 
-async def test_graphics_serve_a_request_that_does_not_wait_or_chooses_its_gpu_or_needs_them(home):
+async def test_integrated_graphics_are_granted_to_requests_that_do_not_wait_or_select_or_need_them(home):
     async with home() as (lab, _):
         for wanted in ({"wait_s": 0}, {"requirement": "gpu_count>=1"}, {"node": "pi"}, {"requirement": "kind!=rtx"}):
             assert await reserve(lab, **wanted) == ["pi"], wanted
@@ -73,7 +73,7 @@ async def test_graphics_serve_a_request_that_does_not_wait_or_chooses_its_gpu_or
 
 
 @pytest.mark.parametrize("event", ["cordon", "worker"])
-async def test_a_waiter_takes_the_graphics_when_no_real_gpu_can_come_any_more(home, event):
+async def test_waiting_request_takes_integrated_graphics_when_no_discrete_gpu_can_become_free(home, event):
     async with home() as (lab, waiters):
         assert await is_waiting(lab, waiters)
         with contextlib.ExitStack() as stack:
@@ -86,7 +86,7 @@ async def test_a_waiter_takes_the_graphics_when_no_real_gpu_can_come_any_more(ho
 
 
 @pytest.mark.parametrize(("desk", "of_worker"), [("rtx", {"cpus": 1}), ("pair", {"gpus": 1})])
-async def test_a_worker_that_holds_something_else_does_not_count(home, desk, of_worker):
+async def test_request_keeps_waiting_for_a_discrete_gpu_when_a_worker_holds_only_other_resources(home, desk, of_worker):
     async with home(desk=desk) as (lab, waiters):
         await lab.call("desk", "claim", claim_id="worker", **of_worker)
         with lab["desk"].published("chat", "w", "h:1", claim_id="worker"):
@@ -94,12 +94,12 @@ async def test_a_worker_that_holds_something_else_does_not_count(home, desk, of_
             assert await is_waiting(lab, waiters)
 
 
-async def test_a_repeated_request_keeps_the_graphics_that_it_was_granted(home):
+async def test_repeated_request_keeps_the_integrated_graphics_that_it_was_granted(home):
     async with home() as (lab, _):
         assert await reserve(lab, wait_s=0) == await reserve(lab) == ["pi"]
 
 
-async def test_a_waiter_is_judged_by_the_first_requirement_that_it_can_meet(home):
+async def test_use_of_integrated_graphics_is_decided_by_the_first_satisfiable_requirement(home):
     async with home() as (lab, _):
         any_node = {"options": {"fallbacks": ["has(kind)"]}, "wait_s": 0.1}
         assert await reserve(lab, requirement="kind=none", **any_node) == []

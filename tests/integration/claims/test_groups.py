@@ -25,7 +25,7 @@ def layout(claims):
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-async def test_a_group_alone_has_the_layout_of_its_strategy(open_lab, strategy):
+async def test_uncontended_group_is_laid_out_according_to_its_strategy(open_lab, strategy):
     copies, gpus, wanted_layout = LARGE[strategy]
     async with open_lab(**FOUR) as lab:
         answer = await lab.call("a", "reserve", claim_id="g", gpus=gpus, copies=copies, strategy=strategy.value)
@@ -33,7 +33,7 @@ async def test_a_group_alone_has_the_layout_of_its_strategy(open_lab, strategy):
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(open_lab, monkeypatch, strategy):
+async def test_losers_among_twenty_racing_groups_hold_no_claims(open_lab, monkeypatch, strategy):
     copies, gpus, wanted_layout = LARGE[strategy]
     monkeypatch.setattr(coordinator, "REQUEST_TIMEOUT_SECONDS", 40)  # all four agents share one core, which may be busy
     async with open_lab(**FOUR) as lab:
@@ -101,7 +101,9 @@ async def test_a_group_whose_last_node_does_not_answer_claims_nothing(open_lab):
 
 
 @pytest.mark.parametrize(("copies", "last_call"), [(1, "claim"), (2, "renew")])
-async def test_claims_of_a_cancelled_request_end_although_their_node_is_slow(open_lab, monkeypatch, copies, last_call):
+async def test_claims_of_a_cancelled_request_are_released_even_if_their_node_is_slow(
+    open_lab, monkeypatch, copies, last_call
+):
     async with open_lab(desk=0, a=1, b=1) as lab:
         ask, answers_again = remote.RemoteCallSender.forward_call, trio.Event()
 
@@ -122,7 +124,7 @@ async def test_claims_of_a_cancelled_request_end_although_their_node_is_slow(ope
         await lab.until_empty()
 
 
-async def test_a_repeated_group_gets_its_claims_and_many_copies_take_several_calls(open_lab):
+async def test_repeated_request_for_a_group_of_forty_returns_the_same_claims(open_lab):
     async with open_lab(desk=0, box=2) as lab:
         first, again = [await lab.call("desk", "reserve", claim_id="g", gpus=0.05, copies=40) for _ in range(2)]
         assert [claim["claim_id"] for claim in first["claims"]] == [f"g.{rank}" for rank in range(40)]
@@ -131,14 +133,14 @@ async def test_a_repeated_group_gets_its_claims_and_many_copies_take_several_cal
         assert lab.held() == {}
 
 
-async def test_a_group_is_lost_as_a_whole(open_lab):
+async def test_losing_one_claim_of_a_group_releases_the_whole_group(open_lab):
     async with open_lab(a=1, b=1) as lab, lab["a"].reserve_group(2, gpus=1) as group:
         await lab["b"].release(lab.held()["b"][0])
         await group[0].lost.wait()
         await lab.until_empty()
 
 
-async def test_the_release_of_a_group_says_that_a_node_did_not_answer(open_lab):
+async def test_group_release_raises_try_again_when_one_node_is_unreachable(open_lab):
     async with open_lab(a=1, b=1) as lab:
         assert (await lab.call("a", "reserve", claim_id="g", gpus=1, copies=2))["ok"]
         await lab.stop("b")

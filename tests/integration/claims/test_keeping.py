@@ -32,13 +32,13 @@ async def test_a_restarted_agent_finds_claims_by_id_prefix_and_group(open_lab):
 
 
 @pytest.mark.parametrize("wanted", [{}, {"node": "box"}, {"node": "box", "wait_s": True}, {"copies": 2}], ids=str)
-async def test_an_agent_that_has_just_started_does_not_refuse_what_it_does_not_know_yet(open_lab, wanted):
+async def test_freshly_started_agent_grants_a_request_for_a_node_that_it_has_not_discovered_yet(open_lab, wanted):
     async with open_lab(box=2) as lab:
         await lab.add("desk", known=False)
         assert (await lab.call("desk", "reserve", claim_id="a", gpus=1, **wanted))["ok"]
 
 
-async def test_an_id_that_was_used_again_on_another_node_is_found(open_lab):
+async def test_release_finds_a_claim_id_that_was_reused_on_another_node(open_lab):
     async with open_lab(desk=0, a=1, b=1) as lab:
         await lab.call("desk", "reserve", claim_id="job", gpus=1, node="a")
         await lab.call("desk", "release", claim_id="job")
@@ -46,7 +46,7 @@ async def test_an_id_that_was_used_again_on_another_node_is_found(open_lab):
         assert (await lab.call("desk", "release", claim_id="job"))["released"]
 
 
-async def test_a_block_that_ends_while_its_node_is_away_releases_when_the_node_is_back(open_lab):
+async def test_claim_whose_block_exits_while_its_node_is_down_is_released_when_the_node_returns(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         async with lab["desk"].reserve(gpus=1, ttl_s=600):
             await lab.stop("box")
@@ -54,7 +54,7 @@ async def test_a_block_that_ends_while_its_node_is_away_releases_when_the_node_i
         await lab.until_empty()
 
 
-async def test_a_node_that_does_not_answer_is_named_and_the_rest_is_shown(open_lab):
+async def test_cluster_listings_name_an_unreachable_node_and_show_the_other_nodes(open_lab):
     async with open_lab(desk=0, a=1, silent=1) as lab:
         for name in ("a", "silent"):
             await lab.call("desk", "claim", claim_id=f"on-{name}", node=name, gpus=1)
@@ -75,7 +75,7 @@ async def test_a_node_that_does_not_answer_is_named_and_the_rest_is_shown(open_l
             await lab.call("desk", "release", claim_id="on-silent")
 
 
-async def test_an_adopted_claim_ends_with_its_adopter_and_not_with_its_first_block(open_lab):
+async def test_adopted_claim_outlives_the_original_block_and_is_released_with_its_adopter(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
 
         async def adopt(claim, task_status):
@@ -91,7 +91,7 @@ async def test_an_adopted_claim_ends_with_its_adopter_and_not_with_its_first_blo
             await lab.until_empty()
 
 
-async def test_an_adopter_that_is_cancelled_while_it_adopts_leaks_nothing(open_lab, monkeypatch):
+async def test_adopter_cancelled_during_the_handover_leaks_no_claim(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         books = lab.books("box")
         async with lab["desk"].reserve(gpus=1, claim_id="job", handover="secret") as claim:

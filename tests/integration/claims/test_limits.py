@@ -8,7 +8,7 @@ from shoal.agent.errors import BadArgument
 from shoal.agent.reserving.renewer import ClaimRenewer
 
 
-async def test_a_claim_ends_at_its_time_and_grace_despite_renewals_and_a_restart(open_lab):
+async def test_renewals_and_a_restart_do_not_extend_a_claim_past_its_time_limit(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         answer = await lab.call("desk", "reserve", claim_id="a", gpus=1, ttl_s=3000, time_s=900, grace_s=30, job="17_3")
         (claim,) = answer["claims"]
@@ -19,7 +19,7 @@ async def test_a_claim_ends_at_its_time_and_grace_despite_renewals_and_a_restart
         assert renewed["expires_s"] == renewed["limit_s"] <= claim["limit_s"]
 
 
-async def test_a_held_claim_is_lost_at_its_limit(open_lab):
+async def test_held_claim_is_lost_at_its_time_limit(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         asked = {"claim_id": "a", "gpus": 1, "time_s": 0.8, "progress": False}
         answers, _ = await lab["desk"]._begin("reserve_held", asked)
@@ -29,7 +29,7 @@ async def test_a_held_claim_is_lost_at_its_limit(open_lab):
         await lab.until_empty()
 
 
-async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_lab, monkeypatch):
+async def test_renewal_response_that_arrives_together_with_the_lease_deadline_is_accepted(open_lab, monkeypatch):
     heard, stalls = ClaimRenewer._handle_renewal_result, [True]
 
     def stall_and_hear(self, lease, *outcome):
@@ -38,10 +38,10 @@ async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_
         heard(self, lease, *outcome)
 
     monkeypatch.setattr(ClaimRenewer, "_handle_renewal_result", stall_and_hear)
-    await test_a_held_claim_is_lost_at_its_limit(open_lab)
+    await test_held_claim_is_lost_at_its_time_limit(open_lab)
 
 
-async def test_a_claim_that_nobody_adopts_ends(open_lab):
+async def test_handover_claim_is_released_when_nobody_adopts_it_in_time(open_lab):
     async with open_lab(desk=0, box=2) as lab:
         for claim_id, seconds in (("taken", 600), ("left", 0.2)):
             await lab.call("desk", "reserve", claim_id=claim_id, gpus=1, handover="secret", adopt_s=seconds)
@@ -50,13 +50,13 @@ async def test_a_claim_that_nobody_adopts_ends(open_lab):
 
 
 @pytest.mark.parametrize("bad", [{"time_s": 0}, {"time_s": "1h"}, {"grace_s": -1}, {"job": "a\x1b"}], ids=str)
-async def test_bad_terms_are_refused(open_lab, bad):
+async def test_invalid_time_grace_or_job_argument_is_rejected_by_name(open_lab, bad):
     async with open_lab(box=1) as lab:
         with pytest.raises(BadArgument, match=next(iter(bad))):
             await lab.call("box", "claim", claim_id="a", gpus=1, **bad)
 
 
-async def test_a_node_that_has_lost_its_claims_grants_nothing_for_a_while(open_lab):
+async def test_node_with_a_corrupt_claims_file_pauses_new_grants(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("desk", "reserve", claim_id="old", gpus=1)
         await lab.stop("box")

@@ -41,7 +41,7 @@ def older_nodes(monkeypatch):
 
 
 @pytest.mark.usefixtures("older_nodes")
-async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(open_lab, gate):
+async def test_concurrent_renewals_are_limited_and_a_cancellation_overtakes_the_queued_renewals(open_lab, gate):
     async with open_lab(desk=0, box=0) as lab, contextlib.AsyncExitStack() as stack:
         desk, asked, ids = lab["desk"], [], [f"a{number}" for number in range(3 * call_queue.MAX_CONCURRENT_CALLS)]
         claims = [
@@ -76,7 +76,7 @@ async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(
         await lab.until_empty()
 
 
-async def test_the_call_with_the_earliest_deadline_is_next_and_one_that_gives_up_takes_no_turn():
+async def test_call_queue_runs_the_earliest_deadline_first_and_skips_abandoned_calls():
     queue = call_queue.NodeCallQueue()
     blocks = [contextlib.ExitStack() for _ in range(call_queue.MAX_CONCURRENT_CALLS + 3)]
     deadlines = [*[99] * call_queue.MAX_CONCURRENT_CALLS, 60, 1, 5]
@@ -162,7 +162,7 @@ async def test_all_new_requests_wait_while_the_agents_own_renewals_are_behind(op
         assert list(lab.held()) == ["box"]
 
 
-async def test_claims_whose_answers_need_several_messages_are_all_taken_up(open_lab):
+async def test_keep_renews_all_claims_when_the_response_needs_several_messages(open_lab):
     async with open_lab(desk=0, box=0) as lab:
         ids = [str(number).rjust(128, "0") for number in range(node_renewals.MAX_RENEWALS_PER_CALL)]
         claims = [await lab["desk"].claim(each, node="box", cpus=0.01, note=2 * each) for each in ids]
@@ -211,7 +211,7 @@ async def test_a_request_can_wait_for_a_node_at_its_limit_of_claims(open_lab):
         assert lab.books("box").outcome_counts["denied"] < 15
 
 
-async def test_a_lease_that_ends_while_its_node_is_silent_names_that_node(open_lab, gate):
+async def test_lease_that_expires_while_its_node_is_unreachable_names_that_node_in_the_reason(open_lab, gate):
     async def slow_release():
         await trio.sleep(0.5)
 

@@ -230,7 +230,7 @@ def drawn(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_all_ways_of_asking_agree(open_cluster, seed):
+async def test_place_reserve_wait_queue_and_supervisor_choose_the_same_hardware(open_cluster, seed):
     chance, kinds = drawn(seed)
     async with open_cluster(*kinds) as cluster:
         for request in (*chance.sample(REQUESTS, 7), chance.choice(ENGINES)):
@@ -266,7 +266,7 @@ async def test_all_ways_of_asking_agree(open_cluster, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_groups_follow_their_strategy_and_pack_leaves_no_faster_room(open_cluster, seed):
+async def test_groups_follow_their_strategy_and_pack_fills_faster_hardware_first(open_cluster, seed):
     chance, kinds = drawn(seed)
     kinds = list(dict.fromkeys([*kinds, chance.choice(sorted(SMALL_APUS))]))
     async with open_cluster(*kinds) as cluster:
@@ -305,7 +305,7 @@ def check_no_faster_room(cluster, request, speeds, claims):
 
 
 @pytest.mark.parametrize("other", ["server", "raphael", "radeon780m"])
-async def test_pack_takes_an_idle_card_although_a_slower_node_holds_all_copies(open_cluster, other):
+async def test_pack_uses_an_idle_gpu_even_if_a_slower_node_could_hold_all_copies(open_cluster, other):
     request, slow = ({"gpu_memory": "14GiB"}, other) if other in SMALL_APUS else (MEDIUM, "cpu")
     async with open_cluster("rtx3090", other) as cluster:
         for wait_s in (0, True):
@@ -315,7 +315,7 @@ async def test_pack_takes_an_idle_card_although_a_slower_node_holds_all_copies(o
             assert await group(options={"prefer": [{"requirement": f"node.name={other}"}]}) == [slow] * 2
 
 
-async def test_a_spread_group_spreads_over_graphics(open_cluster):
+async def test_spread_group_of_gpu_fractions_is_split_evenly_over_integrated_graphics(open_cluster):
     async with open_cluster("desk", "raphael") as cluster:
         for wait_s in (0, True):
             names = await cluster.tried({"gpus": 0.25}, copies=4, strategy="spread", wait_s=wait_s)
@@ -323,7 +323,7 @@ async def test_a_spread_group_spreads_over_graphics(open_cluster):
 
 
 @pytest.mark.parametrize("vllm", PLAIN_VLLM)
-async def test_plain_vllm_takes_graphics_only_if_no_real_gpu_ever_could_run_it(open_cluster, vllm):
+async def test_vllm_gets_integrated_graphics_only_if_no_discrete_gpu_could_ever_run_it(open_cluster, vllm):
     async with open_cluster("rtx3090", "raphael") as cluster:
         assert await cluster.tried(vllm, copies=2) == ["raphael", "rtx3090"]
         held = await cluster.reserve({"gpus": 1})
@@ -340,7 +340,7 @@ async def test_plain_vllm_takes_graphics_only_if_no_real_gpu_ever_could_run_it(o
 
 
 @pytest.mark.parametrize(("first", "fallback"), [("cpu_count>=1", "rack=z"), ("rack=z", "cpu_count>=1")])
-async def test_a_model_gets_the_same_gpus_with_a_fallback(open_cluster, first, fallback):
+async def test_adding_a_fallback_does_not_change_which_gpus_a_model_gets(open_cluster, first, fallback):
     async with open_cluster("rtx3090", "raphael") as cluster:
         tried = functools.partial(cluster.tried, requirement=first, options={"fallbacks": [fallback]})
         vllm = PLAIN_VLLM[0]
@@ -357,18 +357,18 @@ async def test_a_model_runs_on_a_cpu_rather_than_on_the_gpu_of_a_fallback(open_c
         assert await cluster.tried(request) == await cluster.tried(request, wait_s=True) == ["cpu"]
 
 
-def test_only_an_apu_without_a_card_beside_it_tells_its_compute_units():
+def test_gpu_compute_units_label_is_set_only_for_an_apu_without_a_discrete_gpu():
     units = {kind: detected(kind).record.get("gpu_compute_units") for kind in REAL}
     assert units == dict.fromkeys(REAL) | {"halo": 40, "radeon780m": 12, "ryzen5600g": 7}
 
 
-def test_only_a_lone_ryzen_is_marked_and_an_apu_has_no_more_than_its_memory():
+def test_only_lone_ryzen_graphics_are_display_only_and_apu_memory_is_not_overcounted():
     assert {kind for kind in MACHINES if "gpu_display_only" in detected(kind).record.labels} == set(RYZENS)
     assert [kind for kind in MACHINES if not gpus_of(kind)] == ["server"]
     assert detected("halo").record.labels["gpu_memory_mb"] == (96 + 31) << 10
 
 
-async def test_a_ryzen_runs_a_model_only_if_it_is_chosen_or_no_real_gpu_ever_could(open_cluster):
+async def test_ryzen_graphics_run_a_model_only_if_selected_or_no_discrete_gpu_ever_could(open_cluster):
     async with open_cluster("rtx3060", "raphael", "desk") as cluster:
         await cluster.reserve({"gpus": 1})
         assert await cluster.tried(SMALL) == ["cpu"]
@@ -378,7 +378,7 @@ async def test_a_ryzen_runs_a_model_only_if_it_is_chosen_or_no_real_gpu_ever_cou
         assert await cluster.tried(LARGE) == await cluster.tried(LARGE, wait_s=True) == ["raphael"]
 
 
-async def test_a_model_that_asks_for_a_gpu_takes_a_ryzen_last(open_cluster):
+async def test_model_that_requests_a_gpu_gets_ryzen_graphics_last(open_cluster):
     request = {**SMALL, "gpus": 1}
     async with open_cluster("rtx3060", "raphael", "desk") as cluster:
         assert cluster.placed(request | {"options": {"count": 2}}) == ["rtx3060", "raphael"]
@@ -390,7 +390,7 @@ async def test_a_model_that_asks_for_a_gpu_takes_a_ryzen_last(open_cluster):
 
 
 @pytest.mark.parametrize("task", [{"model": {"name": "llama3.2:3b", "tuning": "qlora"}}, {"command": [*VLLM, "0.8"]}])
-async def test_a_group_that_needs_gpus_takes_a_ryzen_only_if_it_could_never_run_without(open_cluster, task):
+async def test_gpu_group_gets_ryzen_graphics_only_if_the_discrete_gpus_could_never_suffice(open_cluster, task):
     request = {"task": task}
     async with open_cluster("rtx3060", "rtx3090", "raphael") as cluster:
         everywhere = ["raphael", "rtx3060", "rtx3090"]
@@ -406,7 +406,7 @@ async def test_a_group_that_needs_gpus_takes_a_ryzen_only_if_it_could_never_run_
         assert sorted(cluster.lab.held()) == everywhere
 
 
-async def test_a_waiting_model_follows_the_cordon_of_the_last_real_gpu(open_cluster):
+async def test_model_waiting_for_integrated_graphics_gets_the_discrete_gpu_when_it_is_uncordoned(open_cluster):
     async with open_cluster("rtx3090", "raphael") as cluster, trio.open_nursery() as waiters:
         await cluster.call("cordon")
         assert [claim["name"] for claim in await cluster.reserve(LARGE, gpus=1)] == ["raphael"]
@@ -416,7 +416,7 @@ async def test_a_waiting_model_follows_the_cordon_of_the_last_real_gpu(open_clus
         await cluster.lab.until(lambda: "rtx3090" in cluster.lab.held())  # with offload
 
 
-async def test_groups_and_random_picks_take_only_the_graphics_that_they_need(open_cluster):
+async def test_groups_and_random_picks_use_integrated_graphics_only_when_discrete_gpus_run_out(open_cluster):
     async with open_cluster("station", "raphael", "desk") as cluster:
         for wait_s in (0, True):
             group = functools.partial(cluster.tried, {"gpus": 1}, strategy="spread", wait_s=wait_s)
@@ -430,7 +430,7 @@ async def test_groups_and_random_picks_take_only_the_graphics_that_they_need(ope
 
 
 @pytest.mark.parametrize(("requirement", "on_cards"), [("", 2), ("gpu_count>=1", 1)])
-async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(
+async def test_group_granted_after_waiting_uses_no_more_integrated_graphics_than_needed(
     open_cluster, monkeypatch, requirement, on_cards
 ):
     for limit in ("_ANSWER_SECONDS", "_LONG_ANSWER_SECONDS", "_LAYOUT_SECONDS"):  # a loaded machine answers late
@@ -447,7 +447,7 @@ async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(
         await cluster.release(held)
 
 
-async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_finds_no_real_gpu(open_cluster):
+async def test_supervisor_uses_integrated_graphics_only_if_selected_or_no_discrete_gpu_is_usable(open_cluster):
     async with open_cluster("pair", "desk") as cluster:
         assert cluster.supervised({"gpus": 1}, 2) == ["pair"]
         assert list(CapacityFinder(cluster.agent, {"gpus": 1}).find_full_speed_nodes(CapacitySearch(9)).values()) == [
@@ -460,7 +460,7 @@ async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_find
         assert (cluster.supervised({"gpus": 1}, after=0), cluster.supervised({"gpus": 1})) == ([], ["desk"])
 
 
-async def test_a_supervisor_finds_the_same_classes_for_its_workers_its_searches_and_its_queued_starts(open_cluster):
+async def test_supervisor_classifies_gpus_the_same_for_workers_searches_and_queued_starts(open_cluster):
     gpus = {"rtx3090": "fast", "halo": "fast", "radeon780m": "small_apu", "raphael": "graphics", "server": None}
     async with open_cluster(*gpus) as cluster:
         workers = [Worker("w", kind, "-", kind, node_id=cluster.agent.show(kind).node_id) for kind in gpus]
@@ -488,7 +488,7 @@ async def test_a_supervisor_finds_the_same_classes_for_its_workers_its_searches_
             assert not room.gpu_classifier.classify_worker_gpus(workers), request
 
 
-async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gpu_does_not(open_cluster):
+async def test_vllm_memory_fraction_counts_against_unified_memory_unlike_a_plain_gpu_claim(open_cluster):
     async with open_cluster("spark") as cluster:
         assert await cluster.tried(vllm := {"task": {"command": [*VLLM, "0.8"]}}) == ["spark"]
         await cluster.reserve({"memory": "80GiB"})
@@ -496,7 +496,7 @@ async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gp
 
 
 @pytest.mark.parametrize("flags", [[], ["--gpu-memory-utilization", "0.8"]])
-async def test_the_fraction_of_vllm_also_counts_for_a_model_of_unknown_size(open_cluster, flags):
+async def test_vllm_memory_fraction_counts_against_unified_memory_for_a_model_of_unknown_size(open_cluster, flags):
     vllm = {"task": {"command": ["vllm", "serve", "/models/mine", *flags]}}
     async with open_cluster("spark", "rtx3060") as cluster, trio.open_nursery() as waiters:
         held = await cluster.reserve({"memory": "80GiB"})
@@ -513,21 +513,21 @@ async def test_the_fraction_of_vllm_also_counts_for_a_model_of_unknown_size(open
 
 
 @pytest.mark.parametrize("kind", ["spark", "halo"])
-async def test_an_idle_node_runs_vllm_with_a_model_of_unknown_size_whatever_its_part(open_cluster, kind):
+async def test_idle_unified_memory_node_accepts_vllm_with_an_unknown_model_at_any_memory_fraction(open_cluster, kind):
     async with open_cluster(kind) as cluster:
         for part, more in (("0.999", {}), ("0.9", {"memory": "24GiB"}), ("0.1", {"memory": "24GiB"})):
             command = ["vllm", "serve", "/models/mine", "--gpu-memory-utilization", part]
             assert await cluster.tried({"task": {"command": command}}, **more) == [kind], part
 
 
-async def test_a_model_that_gets_graphics_names_a_card_of_unknown_size(open_cluster):
+async def test_model_placed_on_integrated_graphics_warns_about_a_gpu_with_unknown_vram(open_cluster):
     async with open_cluster("arc", "raphael") as cluster:
         answer = await cluster.call("reserve", claim_id="c", **SMALL)
         assert answer["claims"][0]["name"] == "raphael"
         assert collect_job_warnings(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
 
 
-async def test_hints_name_the_label_that_helps(open_cluster):
+async def test_hints_about_unknown_gpu_memory_name_the_label_to_require_or_set(open_cluster):
     async with open_cluster("arc", "mac", "raphael") as cluster:
         for gib, is_told in ((16, True), (50, False)):  # only graphics have 50 GiB
             for form in ("gpu_vram_mb>={}GiB", "gpu[vram_mb>={}GiB]", "gpu_vram_mb>={}GiB or kind=other"):
@@ -542,7 +542,7 @@ async def test_hints_name_the_label_that_helps(open_cluster):
         assert collect_job_warnings(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
 
 
-async def test_the_trial_of_a_fixed_service_learns_when_only_a_cpu_is_left(open_cluster):
+async def test_capacity_search_reports_cpu_speed_when_the_only_gpu_node_is_excluded(open_cluster):
     async with open_cluster("rtx3090", "server") as cluster:
         request = await cluster.of_command(SMALL)
         gpu, cpu = (cluster.agent.show(kind).node_id for kind in cluster.kinds)

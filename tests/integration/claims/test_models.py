@@ -30,7 +30,7 @@ async def granted_after_wait(lab, **wanted):
     return answers[0]
 
 
-async def test_what_no_idle_node_holds_is_refused_at_once_among_busy_gpus(open_lab):
+async def test_request_too_large_for_any_idle_node_is_refused_at_once_while_gpus_are_busy(open_lab):
     cases = [
         (vllm("Qwen/Qwen3-32B"), "no node can give what the task needs; box: needs 7"),
         (vllm("Qwen/Qwen3-32B", "-tp", "2"), "no node can give what the task needs; box: needs 7"),
@@ -48,14 +48,14 @@ async def test_what_no_idle_node_holds_is_refused_at_once_among_busy_gpus(open_l
         assert denied["reason"].startswith("even when idle, GPU memory: needs 40GiB")
 
 
-async def test_the_nearest_node_of_a_lasting_refusal_is_the_largest_also_when_busy(open_lab):
+async def test_infeasible_refusal_cites_the_largest_node_even_when_that_node_is_busy(open_lab):
     async with open_lab(small=1, box=2) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=2)
         answer = await lab.call("box", "reserve", claim_id="four", gpus=4)
         assert "; box: even when idle, not enough GPUs: 4 requested, 2 of 2 free" in answer["reason"]
 
 
-async def test_a_grant_after_a_wait_is_the_one_of_an_idle_node(open_lab):
+async def test_model_claim_granted_after_waiting_equals_the_claim_granted_on_an_idle_node(open_lab):
     cases = [
         vllm("Qwen/Qwen3-14B", "-tp", "2", "--max-model-len", "8192", "--no-such-flag"),
         {"task": {"model": "qwen2.5:14b"}, "gpus": 1},
@@ -78,7 +78,7 @@ async def test_a_grant_after_a_wait_is_the_one_of_an_idle_node(open_lab):
 
 @pytest.mark.usefixtures("_no_gossip_of_claims")
 @pytest.mark.parametrize("copies", [1, 2])
-async def test_a_model_takes_no_slower_way_because_the_view_lacks_a_release(open_lab, copies):
+async def test_model_gets_a_gpu_even_when_a_stale_view_shows_the_gpu_as_claimed(open_lab, copies):
     async with open_lab(desk=0, box=2) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=2)
         await lab.call("desk", "claims", node="box")
@@ -89,7 +89,7 @@ async def test_a_model_takes_no_slower_way_because_the_view_lacks_a_release(open
 
 
 @pytest.mark.usefixtures("_no_gossip_of_claims")
-async def test_the_holder_sees_a_release_that_was_made_on_the_claimed_node(open_lab):
+async def test_requesting_node_sees_a_release_that_was_made_on_the_granting_node(open_lab):
     async with open_lab(desk=0, box=2) as lab:
         await lab.call("desk", "reserve", claim_id="job", gpus=2)
         assert lab["desk"].view.named("box").gpus_taken

@@ -10,7 +10,7 @@ ENGINE = ["llama-server", "-m", "qwen3-8b-q4_k_m.gguf", "-c", "4096"]
 SUPERVISED = {"shoal.digest": "d"}
 
 
-async def test_only_a_supervised_model_that_lacks_a_gpu_is_marked(open_lab):
+async def test_on_cpu_label_is_set_only_for_a_supervised_model_that_fell_back_to_the_cpu(open_lab):
     async def mark(*flags, labels=SUPERVISED):
         answer = await lab.call("desk", "reserve", claim_id="model", task={"command": [*ENGINE, *flags]}, wait_s=True)
         await lab.call("desk", "release", claim_id="model")
@@ -22,7 +22,7 @@ async def test_only_a_supervised_model_that_lacks_a_gpu_is_marked(open_lab):
         assert await mark() is None
 
 
-async def test_a_gpu_is_free_for_a_move_unless_somebody_waits_for_its_node(open_lab):
+async def test_free_gpu_is_offered_for_a_worker_move_unless_a_request_waits_for_its_node(open_lab):
     def search():
         return CapacityFinder(lab["desk"], {"task": {"command": ENGINE}}).find_free_nodes(
             CapacitySearch(9, is_for_move=True)

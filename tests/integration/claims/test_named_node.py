@@ -11,7 +11,7 @@ async def refusal(agent, **wanted):
     return refused.value
 
 
-async def test_a_dead_node_is_named_and_no_other(open_lab):
+async def test_claim_on_a_dead_named_node_is_refused_with_only_that_nodes_name(open_lab):
     async with open_lab(desk=1, other=1, laptop=1) as lab:
         await lab.stop("laptop")
         await lab.until(lambda: lab["desk"].show("laptop").state == "dead")
@@ -19,7 +19,7 @@ async def test_a_dead_node_is_named_and_no_other(open_lab):
     assert (error.message, error.hint, error.verdict) == ("laptop is dead, and cannot give 1 GPU", None, "gone")
 
 
-async def test_a_refusal_says_nothing_of_other_nodes(open_lab):
+async def test_refusal_for_a_named_node_does_not_mention_other_nodes(open_lab):
     async with open_lab(desk=2, box=1) as lab, lab["desk"].reserve(node="box", gpus=1):
         lab["desk"].set_labels({"shelf": "top"})
         for verdict, wanted in [

@@ -13,7 +13,7 @@ from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 
 
-async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monkeypatch):
+async def test_waiting_request_gets_no_start_estimate_from_a_node_that_cannot_store_claims(open_lab, monkeypatch):
     async with open_lab(desk=1) as lab, trio.open_nursery() as nursery:
         refusals = []
 
@@ -29,7 +29,7 @@ async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monke
         nursery.cancel_scope.cancel()
 
 
-async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
+async def test_no_capacity_reason_omits_nodes_that_the_supervisor_excluded(open_lab):
     async with open_lab(desk=1, a=0, b=1) as lab:
         finder = CapacityFinder(lab["desk"], {"gpus": 1, "requirement": 'node.name="desk" or node.name="a"'})
         why = finder.find_free_nodes(CapacitySearch(9, excluded_nodes=(lab["desk"].show().node_id,))).no_capacity_reason
@@ -37,7 +37,7 @@ async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
         assert "node." not in why
 
 
-async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypatch):
+async def test_refusal_reports_an_unresponsive_node_as_unresponsive_rather_than_full(open_lab, monkeypatch):
     monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 0.2)
     async with open_lab(desk=0, a=1) as lab:
 
@@ -51,7 +51,7 @@ async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypa
         assert answer["reason"].startswith("no node that answered has 1 GPU free now; a did not answer")
 
 
-async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
+async def test_refusal_reports_that_the_search_gave_up_before_asking_every_node(open_lab, monkeypatch):
     monkeypatch.setattr(search, "MAX_NODES_TO_ASK", 1)
     async with open_lab(a=1, b=1) as lab:
 
@@ -67,7 +67,7 @@ async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
 
 
 @pytest.mark.parametrize(("first_call", "group"), [("reserve", {}), ("reserve", {"copies": 2}), ("claim", {})])
-async def test_an_id_that_is_reused_for_other_amounts_is_not_blamed_on_capacity(open_lab, capsys, first_call, group):
+async def test_claim_id_reused_with_other_amounts_is_refused_as_an_id_conflict(open_lab, capsys, first_call, group):
     async with open_lab(desk=8) as lab:
         await lab.call("desk", first_call, claim_id="notebook", gpus=1, **group)
         answer = await lab.call("desk", "reserve", claim_id="notebook", gpus=2, **group)

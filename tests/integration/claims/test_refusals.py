@@ -8,7 +8,7 @@ async def refusal(lab, **wanted):
     return answer["verdict"], answer["reason"]
 
 
-async def test_a_missing_label_is_not_blamed_on_the_amounts(open_lab):
+async def test_refusal_for_a_missing_label_names_the_label_rather_than_the_resources(open_lab):
     async with open_lab(a1=0) as lab:
         assert await refusal(lab, cpus=1, requirement="imagenet") == (
             "infeasible",
@@ -21,7 +21,7 @@ async def test_a_missing_label_is_not_blamed_on_the_amounts(open_lab):
         assert (await refusal(lab, cpus=9))[1].startswith("no node can give 9 CPUs; a1: ")
 
 
-async def test_a_dead_server_is_named_before_a_closed_desktop(open_lab):
+async def test_refusal_names_a_dead_node_before_a_node_restricted_by_only_for(open_lab):
     async with open_lab(a1=0) as lab:
         await lab.add("desk", rack="b", node={"only_for": "desktop"})
         await lab.add("server", rack="b")
@@ -32,7 +32,7 @@ async def test_a_dead_server_is_named_before_a_closed_desktop(open_lab):
         assert reason.startswith("no living node fits; server: dead")
 
 
-async def test_a_group_with_same_is_told_the_free_capacity_of_each_domain(open_lab):
+async def test_refused_same_rack_group_lists_how_many_copies_fit_in_each_rack(open_lab):
     async with open_lab() as lab:
         for name, gpus in {"a1": 1, "a2": 1, "b1": 3}.items():
             await lab.add(name, gpus, rack=name[0])
@@ -44,14 +44,14 @@ async def test_a_group_with_same_is_told_the_free_capacity_of_each_domain(open_l
         assert "copies that fit now by rack\n  b  3\n  a  2" in "\n".join(format_reason_lines(answer, unabridged=False))
 
 
-async def test_the_nearest_domain_is_printed_as_a_user_writes_it(open_lab):
+async def test_refusal_prints_the_closest_label_values_in_requirement_syntax(open_lab):
     async with open_lab() as lab:
         await lab.add("a1", labels={"os": "linux", "cpu_count": 1, "cuda": 1210, "quiet": True})
         verdict, reason = await refusal(lab, cpus=1, copies=2, options={"same": ["cuda", "quiet"]})
         assert (verdict, reason.rpartition("; ")[2]) == ("infeasible", "the nearest is cuda=12.10, quiet=true")
 
 
-async def test_a_grant_quotes_a_node_or_a_rack_unless_the_call_names_it(open_lab):
+async def test_grant_warns_about_a_node_or_rack_in_the_description_unless_the_call_selects_it(open_lab):
     async with open_lab() as lab:
         await lab.add("a1", rack="a")
         await lab.add("b1", rack="b")

@@ -7,7 +7,7 @@ from shoal.agent.jobs.queue.waiters import ClaimWaiter
 from shoal.agent.jobs.system.events import EventQueue
 
 
-async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
+async def test_waiting_job_reports_which_faulty_nodes_its_own_constraints_already_exclude(open_lab):
     async with open_lab() as lab:
         for name in ("desk", "left", "right"):
             await lab.add(name, gpus=int(name == "right"), rack=name)

@@ -52,7 +52,7 @@ def reserving(lab, *names):
     return [name for name in names if any(ticket.summary.reserves for ticket in lab.books(name).wait_queue)]
 
 
-async def test_each_rule_gives_its_layout_or_says_why_not(open_racks):
+async def test_each_placement_rule_gives_the_expected_racks_or_a_reason(open_racks):
     beside = {"spread": {"label": "rack", "max_skew": 5, "placed": ["b1"]}}
     async with open_racks(a1=4, a2=4, b1=2) as lab:
         for copies, options, strategy, result, words in (
@@ -84,7 +84,7 @@ async def test_anti_affinity_waits_for_a_busy_rack_and_spread_warns(open_racks):
             await free(lab, "b1")
 
 
-async def test_a_waiting_group_holds_back_only_the_rack_that_is_free_soonest(open_racks):
+async def test_waiting_same_rack_group_reserves_only_the_rack_that_becomes_free_soonest(open_racks):
     async with open_racks(a1=1, a2=1, b1=1, b2=1) as lab:
         await fill(lab, "a1", time_s=9000)
         await fill(lab, "b1", time_s=900)
@@ -95,7 +95,7 @@ async def test_a_waiting_group_holds_back_only_the_rack_that_is_free_soonest(ope
             await free(lab, "b1")
 
 
-async def test_a_reservation_takes_the_first_requirement_that_holds_all_copies(open_racks):
+async def test_reserve_uses_the_first_requirement_or_fallback_that_fits_all_copies(open_racks):
     options = {"fallbacks": ["rack=x", "rack=b", "rack=c"]}
     async with open_racks(a1=1, b1=2, c1=3) as lab:
         for copies, racks in ((1, "a"), (2, "bb"), (3, "ccc"), (4, "infeasible")):
@@ -119,7 +119,7 @@ async def test_a_waiter_takes_a_fallback_that_becomes_free_sooner(open_racks, co
             await free(lab, "b1")
 
 
-async def test_a_fallback_takes_nothing_that_is_held_back_for_another_waiter(open_racks):
+async def test_fallback_does_not_take_gpus_reserved_for_another_waiting_request(open_racks):
     async with open_racks(a1=1, b1=2, c1=1) as lab, trio.open_nursery() as nursery:
         for node in ("a1", "b1", "c1"):
             await fill(lab, node)
@@ -130,7 +130,7 @@ async def test_a_fallback_takes_nothing_that_is_held_back_for_another_waiter(ope
         await free(lab, "b1")
 
 
-async def test_a_node_checks_its_domain_when_it_grants(open_racks, monkeypatch):
+async def test_same_rack_group_is_refused_when_a_node_changes_rack_just_before_the_grant(open_racks, monkeypatch):
     async with open_racks(a1=1, a2=1) as lab:
         acquire = ClaimSearch.acquire_claims
 

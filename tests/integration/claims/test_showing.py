@@ -10,7 +10,7 @@ async def eventually(ask, holds):
     return answer
 
 
-async def test_equal_waiters_are_listed_singly_or_as_one_row_and_a_job_with_its_tasks(open_lab):
+async def test_identical_waiting_requests_are_listed_singly_or_folded_into_one_row(open_lab):
     """So many rows need several messages between the nodes."""
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab["box"].claim("held", gpus=1, ttl_s=600)
@@ -37,7 +37,7 @@ async def test_equal_waiters_are_listed_singly_or_as_one_row_and_a_job_with_its_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_kept_gpu_is_shown_with_its_waiter_until_that_is_gone(open_lab):
+async def test_gpu_reserved_for_a_waiting_request_shows_that_request_until_it_is_cancelled(open_lab):
     async def states():
         return [gpu["state"] for node in lab["desk"].capacity() for gpu in node["gpus"]]
 
@@ -51,7 +51,7 @@ async def test_a_kept_gpu_is_shown_with_its_waiter_until_that_is_gone(open_lab):
         await eventually(states, ["claimed", "free"].__eq__)
 
 
-async def test_the_end_of_a_claim_is_that_of_its_lease_only_if_nothing_renews_it(open_lab):
+async def test_shown_end_time_is_the_lease_expiry_only_for_claims_without_automatic_renewal(open_lab):
     async with open_lab(desk=0, box=3) as lab:
         await lab["desk"].claim("by-hand", node="box", gpus=1, ttl_s=600, time="2h")
         async with lab["desk"].reserve(gpus=1), lab["desk"].hold("limited", node="box", gpus=1, time="1:30:00"):
@@ -60,7 +60,7 @@ async def test_the_end_of_a_claim_is_that_of_its_lease_only_if_nothing_renews_it
 
 
 @pytest.mark.parametrize(("each", "idle"), [((3600.0, 70.0), 70.0), ((3600.0, 0.0), 0.0), ((3600.0, None), None)])
-async def test_a_claim_is_idle_for_as_long_as_all_its_gpus(open_lab, monkeypatch, each, idle):
+async def test_idle_time_of_a_claim_is_the_minimum_over_its_gpus(open_lab, monkeypatch, each, idle):
     async with open_lab(box=2) as lab:
         monkeypatch.setattr(lab.books("box").idleness, "claimed_idle_seconds", lambda gpu, *_: each[gpu.index])
         assert (await lab.call("box", "claim", claim_id="a", gpus=2))["idle_s"] == idle

@@ -11,7 +11,7 @@ def firsts(shoal, options):
     return {shoal.find_suitable_nodes(limit=1, options=options)[0].name for _ in range(40)}
 
 
-async def test_each_find_draws_anew_unless_it_has_a_seed(open_lab):
+async def test_find_with_pick_spread_varies_its_order_unless_given_a_seed(open_lab):
     async with open_lab(a=0, b=0, full=0) as lab:
         await lab.call("a", "claim", node="full", claim_id="all", cpus=8)
 

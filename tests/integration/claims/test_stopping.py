@@ -46,7 +46,7 @@ async def holding(agent, kind, **wanted):
     ("kind", "holder"),
     [*((kind, node) for kind in ("reserve", "hold", "keep") for node in ("box", "desk")), ("adopt", "box")],
 )
-async def test_a_cancelled_worker_is_hidden_and_told_and_keeps_its_gpu_until_its_block_exits(open_lab, kind, holder):
+async def test_cancelled_worker_is_unlisted_at_once_but_keeps_its_gpu_until_its_block_exits(open_lab, kind, holder):
     async with open_lab(desk=0, box=1) as lab:
         async with holding(lab[holder], kind) as claim:
             with serving(lab, claim):
@@ -71,7 +71,7 @@ async def test_a_holder_that_does_not_stop_loses_the_claim_at_the_end_of_its_gra
             assert claim.grace_left_s < 0.1
 
 
-async def test_a_second_cancellation_adds_no_time_and_a_release_ends_the_grace(open_lab):
+async def test_second_cancel_does_not_extend_the_grace_period_and_release_ends_it(open_lab):
     async with open_lab(box=1) as lab, holding(lab["box"], "reserve", grace=60) as claim:
         first = await lab["box"].cancel("actor")
         assert 0 < await lab["box"].cancel("actor") < first
@@ -100,7 +100,7 @@ async def test_a_worker_whose_claim_is_renewed_by_hand_has_no_grace_period(open_
             assert lab.held() == {}
 
 
-async def test_a_stream_that_does_not_ask_for_a_grace_period_ends_with_lost(open_lab):
+async def test_held_claim_without_graceful_stop_is_lost_at_once_on_cancel(open_lab):
     async with open_lab(box=1) as lab:
         answers, _ = await lab["box"]._begin("claim_held", {"claim_id": "actor", "gpus": 1, "grace_s": 60})
         with lab["box"].published("infer", "actor", "h:1", claim_id="actor"):
@@ -139,7 +139,7 @@ async def test_cancel_waits_only_for_the_first_of_a_services_slow_workers(open_l
 
 
 @pytest.mark.parametrize("cancelled", ["group", "group.0", "group.1"])
-async def test_all_copies_of_a_group_have_the_grace_period_of_its_one_worker(open_lab, cancelled):
+async def test_cancelling_a_group_with_one_worker_gives_all_copies_the_grace_period(open_lab, cancelled):
     async with open_lab(a=1, b=1) as lab:
         async with lab["a"].reserve_group(2, gpus=1, claim_id="group") as claims:
             assert [claim["group"] for claim in claims] == ["group", "group"]
@@ -176,7 +176,7 @@ async def test_the_claim_of_a_holder_on_a_dead_node_is_released_at_once(open_lab
         assert lab.held() == {}
 
 
-async def test_the_stop_begins_at_the_time_limit_which_an_extension_moves(open_lab):
+async def test_worker_begins_to_stop_at_the_extended_time_limit(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         began = trio.current_time()
         async with holding(lab["desk"], "reserve", time=2, grace=60) as claim:
@@ -246,7 +246,7 @@ async def test_watchers_get_claim_lost_when_the_stop_begins(open_lab, watcher):
 
 
 @pytest.mark.parametrize("grace", [-1, "soon", True, [3], float("nan"), float("inf")], ids=str)
-async def test_a_grace_that_is_no_time_is_refused_by_its_name(open_lab, grace):
+async def test_invalid_grace_value_is_rejected_with_the_argument_name(open_lab, grace):
     async with open_lab(box=1) as lab:
         for kind in ("reserve", "hold"):
             with pytest.raises(BadArgument, match="argument grace: "):

@@ -46,7 +46,7 @@ def fences(lab):
     return [claim.fence for claim in lab.books("box").ledger]
 
 
-async def test_a_claim_ends_with_the_last_of_its_streams(open_lab):
+async def test_claim_held_by_several_streams_is_released_when_the_last_stream_closes(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, first = await ask(lab, "reserve_held")
         _, second = await ask(lab, "claim_held")
@@ -58,7 +58,7 @@ async def test_a_claim_ends_with_the_last_of_its_streams(open_lab):
 
 
 @pytest.mark.parametrize("ending", ["owner", "actor"])
-async def test_a_claim_that_is_kept_without_a_handover_ends_with_either_stream(open_lab, ending):
+async def test_claim_kept_without_a_handover_is_released_when_either_stream_closes(open_lab, ending):
     async with open_lab(desk=0, box=1) as lab:
         fence, owner = await ask(lab, "reserve_held")
         streams = {"owner": owner, "actor": keep(lab, fence)}
@@ -67,7 +67,7 @@ async def test_a_claim_that_is_kept_without_a_handover_ends_with_either_stream(o
         await lab.until_empty()
 
 
-async def test_the_end_of_an_earlier_keep_spares_the_successor(open_lab):
+async def test_closing_an_earlier_keep_stream_spares_the_new_holder_of_the_claim_id(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, _ = await ask(lab, "claim")
         earlier = keep(lab, fence)
@@ -78,7 +78,7 @@ async def test_the_end_of_an_earlier_keep_spares_the_successor(open_lab):
 
 
 @pytest.mark.parametrize("call", ["claim", "claim_held", "reserve", "reserve_held"])
-async def test_a_release_that_an_outage_has_delayed_spares_the_successor(open_lab, monkeypatch, call):
+async def test_release_delayed_by_an_outage_spares_a_new_claim_with_the_same_id(open_lab, monkeypatch, call):
     async with open_lab(desk=0, box=1) as lab:
         link = Link(lab, monkeypatch)
         _, stream = await ask(lab, "reserve_held")
@@ -92,7 +92,7 @@ async def test_a_release_that_an_outage_has_delayed_spares_the_successor(open_la
         assert fences(lab) == [fence]
 
 
-async def test_a_claim_whose_release_is_under_way_cannot_be_kept(open_lab, monkeypatch):
+async def test_keep_reports_lost_for_a_claim_whose_release_is_pending(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         link = Link(lab, monkeypatch)
         fence, stream = await ask(lab, "claim_held")
@@ -103,7 +103,7 @@ async def test_a_claim_whose_release_is_under_way_cannot_be_kept(open_lab, monke
 
 
 @pytest.mark.parametrize("call", ["claim", "claim_held", "reserve", "reserve_held"])
-async def test_a_holder_that_ends_while_the_node_answers_spares_the_successor(open_lab, monkeypatch, call):
+async def test_old_holder_exiting_during_a_grant_spares_the_new_claim_with_the_same_id(open_lab, monkeypatch, call):
     async with open_lab(desk=0, box=1) as lab:
         earlier, stream = await ask(lab, "reserve_held")
         claim = lab.books("box").grant_claims
@@ -119,7 +119,7 @@ async def test_a_holder_that_ends_while_the_node_answers_spares_the_successor(op
         assert fences(lab) == [fence] != [earlier]
 
 
-async def test_a_repeated_request_that_is_abandoned_spares_the_holder(open_lab):
+async def test_abandoned_duplicate_request_spares_the_existing_claim(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, _ = await ask(lab, "reserve_held")
         for steps in range(0, 160, 4):
@@ -130,7 +130,7 @@ async def test_a_repeated_request_that_is_abandoned_spares_the_holder(open_lab):
             assert fences(lab) == [fence]
 
 
-async def test_remembered_grants_keep_no_old_node_records(open_lab):
+async def test_repeated_grants_do_not_retain_old_node_records_in_memory(open_lab):
     async with open_lab(box=1) as lab:
 
         async def records_after(numbers):

@@ -66,7 +66,7 @@ def open_gap(open_lab, monkeypatch):
     return open_gap
 
 
-async def test_a_claim_leaves_a_preferred_suspect_and_is_withdrawn_there_later(open_gap):
+async def test_claim_moves_on_from_a_preferred_suspect_node_and_is_released_there_later(open_gap):
     async with open_gap() as (lab, gap, _):
         answer = await lab.call("desk", "reserve", claim_id="x", gpus=1, options=PREFER_A)
         assert [claim["name"] for claim in answer["claims"]] == ["b"]
@@ -76,7 +76,7 @@ async def test_a_claim_leaves_a_preferred_suspect_and_is_withdrawn_there_later(o
             await lab.until(lambda: lab.held() == {"b": ["x"]})
 
 
-async def test_a_release_that_a_suspect_is_owed_does_not_delay_the_next_claim_with_that_id(open_gap):
+async def test_pending_release_on_a_suspect_node_does_not_delay_a_new_claim_with_that_id(open_gap):
     async with open_gap() as (lab, gap, _):
         of_desk, caller = lab["desk"]._agent.api.coordinator.owners, Caller(0, frozenset(), Level.WRITE)
         of_desk.releases.mark_for_release(
@@ -87,7 +87,7 @@ async def test_a_release_that_a_suspect_is_owed_does_not_delay_the_next_claim_wi
         assert lab.held() == {"b": ["x"]}
 
 
-async def test_a_skipped_node_is_asked_again_and_its_grant_outlasts_the_withdrawal(open_gap, monkeypatch):
+async def test_grant_from_a_retried_suspect_node_survives_the_withdrawal_of_the_first_attempt(open_gap, monkeypatch):
     async def full_disk(*_):
         raise StateUnusable("/var/lib/shoal", "No space left on device")
 

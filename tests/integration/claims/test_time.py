@@ -35,7 +35,7 @@ async def with_short_node(lab, gpus=1):
     await lab.until(lambda: any(node.max_time_s for node in lab["desk"].view))
 
 
-async def test_a_node_with_max_time_takes_only_short_work(open_lab):
+async def test_node_with_max_time_grants_only_claims_with_a_short_enough_time_limit(open_lab):
     async with open_lab(desk=0) as lab:
         await with_short_node(lab)
         words = "takes only work with a --time of at most 2h"
@@ -58,7 +58,7 @@ async def test_find_and_explain_agree_on_a_node_with_max_time(open_lab):
         assert len(lab["desk"].find("node.name=short")) == 1
 
 
-async def test_who_waits_beside_a_free_gpu_learns_of_max_time(open_lab):
+async def test_request_is_told_when_a_free_gpu_is_unusable_because_of_max_time(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await with_short_node(lab)
         await lab.call("box", "claim", claim_id="first", gpus=1, time_s=HOUR, ttl_s=600)
@@ -75,7 +75,7 @@ async def test_who_waits_beside_a_free_gpu_learns_of_max_time(open_lab):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_lab):
+async def test_supervisors_no_capacity_reason_names_the_max_time_of_the_requested_node(open_lab):
     async with open_lab(desk=1, box=1) as lab:
         await with_short_node(lab)
         request = {"gpus": 1, "requirement": f'node.id="{lab["short"].token[0]}"'}
@@ -85,7 +85,7 @@ async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_la
         assert [*limited.find_free_nodes(CapacitySearch()).names_by_id.values()] == ["short"]
 
 
-async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited_longer(open_lab):
+async def test_short_request_gets_the_max_time_node_although_a_long_request_has_waited_longer(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await with_short_node(lab)
         for node in ("box", "short"):
@@ -99,7 +99,7 @@ async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited
         nursery.cancel_scope.cancel()
 
 
-async def test_a_check_takes_nothing(open_lab):
+async def test_reserve_with_check_reports_feasibility_without_claiming_anything(open_lab):
     async with open_lab(desk=0, box=2) as lab:
 
         async def verdict(**wanted):
@@ -114,7 +114,7 @@ async def test_a_check_takes_nothing(open_lab):
         assert [await verdict(gpus=2), await verdict(gpus=1, copies=2)] == ["busy", "busy"]
 
 
-async def test_waiters_learn_when_they_start(open_lab):
+async def test_waiting_requests_get_their_queue_position_and_start_estimate(open_lab):
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="endless", gpus=1, ttl_s=600)
         await lab.call("box", "claim", claim_id="limited", gpus=1, ttl_s=600, time_s=HOUR)
@@ -127,7 +127,7 @@ async def test_waiters_learn_when_they_start(open_lab):
         nursery.cancel_scope.cancel()
 
 
-async def test_the_start_is_that_of_a_limit_although_the_reservation_rests_on_a_guess(open_lab):
+async def test_start_estimate_uses_a_known_time_limit_even_if_gpus_are_reserved_on_another_node(open_lab):
     async with open_lab(desk=0, box=2, other=2) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="endless", gpus=2, ttl_s=600)
         await lab.call("other", "claim", claim_id="limited", gpus=2, ttl_s=600, time_s=HOUR)
@@ -138,7 +138,7 @@ async def test_the_start_is_that_of_a_limit_although_the_reservation_rests_on_a_
         nursery.cancel_scope.cancel()
 
 
-async def test_an_extension_reaches_all_copies_and_their_holder_and_outlasts_a_restart(open_lab):
+async def test_extend_applies_to_all_copies_of_a_group_and_survives_a_restart(open_lab):
     async with open_lab(desk=0, box=1, other=1) as lab:
         asked = {"claim_id": "pair", "gpus": 1, "copies": 2, "time_s": HOUR, "progress": False}
         answers, _ = await lab["desk"]._begin("reserve_held", asked)
@@ -153,7 +153,7 @@ async def test_an_extension_reaches_all_copies_and_their_holder_and_outlasts_a_r
         await answers.close()
 
 
-async def test_no_copy_is_extended_past_the_max_time_of_one(open_lab):
+async def test_group_is_not_extended_past_the_max_time_of_any_of_its_nodes(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         await with_short_node(lab)
         await lab.call("desk", "reserve", claim_id="pair", gpus=1, copies=2, time_s=HOUR)
@@ -177,7 +177,7 @@ async def test_a_backfilled_claim_is_extended_only_until_the_waiter_can_start(op
         nursery.cancel_scope.cancel()
 
 
-async def test_what_cannot_be_extended_says_why(open_lab):
+async def test_extend_is_refused_with_a_reason_for_unlimited_handed_over_or_stopping_claims(open_lab):
     async with open_lab(box=0) as lab:
         await lab.call("box", "reserve", claim_id="endless", cpus=1)
         await lab.call("box", "reserve", claim_id="actor", cpus=1, time_s=HOUR, handover="secret")

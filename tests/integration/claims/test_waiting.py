@@ -36,7 +36,7 @@ def _only_signals(monkeypatch):
     monkeypatch.setattr(wait_queue, "REPLAN_SECONDS", 3600)
 
 
-async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended(open_lab):
+async def test_request_for_two_gpus_is_not_starved_by_a_stream_of_single_gpu_jobs(open_lab):
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as loops:
         started = []
 
@@ -72,7 +72,7 @@ async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended
     ],
     ids=str,
 )
-async def test_the_release_itself_starts_the_waiter(open_lab, taken, wanted):
+async def test_releasing_any_kind_of_resource_grants_the_waiting_request(open_lab, taken, wanted):
     async with open_lab(desk=0) as lab, trio.open_nursery() as nursery:
         await lab.add("box", 1, resources={"matlab": 2})
         await lab["desk"].wait(resources={"matlab": 2})
@@ -86,7 +86,7 @@ async def test_the_release_itself_starts_the_waiter(open_lab, taken, wanted):
 
 
 @pytest.mark.usefixtures("_only_signals")
-async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_lab, monkeypatch):
+async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
         ask, signalled = owner_client.OwnerClient.update_ticket, trio.Event()
@@ -104,7 +104,7 @@ async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_l
 
 
 @pytest.mark.parametrize("asker", ["desk", "box"])
-async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(open_lab, monkeypatch, asker):
+async def test_wait_queue_renewal_that_arrives_after_its_withdrawal_is_refused(open_lab, monkeypatch, asker):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
         ask, sent = owner_client.OwnerClient.update_ticket, []
@@ -122,7 +122,7 @@ async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(op
         assert not lab.waiting()
 
 
-async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
+async def test_request_waiting_for_a_model_is_granted_a_gpu_with_the_models_memory(open_lab):
     async with open_lab(box=1) as lab, trio.open_nursery() as nursery:
         answers, task = {}, {"model": "qwen2.5:14b"}
         await lab.call("box", "claim", claim_id="first", gpus=1, memory="60GiB")
@@ -166,7 +166,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
         assert not lab.waiting()
 
 
-async def test_a_large_waiter_keeps_gpus_at_only_one_node(open_lab):
+async def test_large_waiting_request_reserves_gpus_on_only_one_node(open_lab):
     async with open_lab(a=2, b=2, c=2) as lab, trio.open_nursery() as nursery:
         answers = {}
         for name in "abc":
@@ -182,7 +182,7 @@ async def test_a_large_waiter_keeps_gpus_at_only_one_node(open_lab):
         assert answers["large"]["claims"][0]["name"] == kept
 
 
-async def test_nodes_that_join_or_are_uncordoned_are_considered(open_lab):
+async def test_waiting_requests_are_granted_on_nodes_that_join_or_are_uncordoned(open_lab):
     async with open_lab(full=1, closed=1) as lab, trio.open_nursery() as nursery:
         answers = {}
         await lab.call("full", "claim", claim_id="first", gpus=1)
@@ -196,7 +196,7 @@ async def test_nodes_that_join_or_are_uncordoned_are_considered(open_lab):
         assert [answer["claims"][0]["name"] for answer in answers.values()] == ["closed", "new"]
 
 
-async def test_a_waiter_for_a_named_node_takes_no_other_and_is_told_what_it_waits_for(open_lab):
+async def test_request_waiting_for_a_named_node_ignores_free_nodes_and_reports_its_progress(open_lab):
     async with open_lab(free=1, named=1) as lab:
         await lab.call("named", "claim", claim_id="first", gpus=1, note="training")
         told = []
@@ -220,7 +220,7 @@ async def test_a_waiter_for_a_named_node_takes_no_other_and_is_told_what_it_wait
     ],
     ids=["nearest", "group", "named", "avoided", "named and avoided"],
 )
-async def test_what_can_never_fit_fails_without_waiting(open_lab, wanted, reason):
+async def test_request_that_can_never_fit_is_refused_without_waiting(open_lab, wanted, reason):
     async with open_lab(none=0, one=1, two=2) as lab:
         answer = await lab.call("one", "reserve", claim_id="a", wait_s=True, **wanted)
         assert (answer["ok"], answer["verdict"], answer["reason"]) == (False, "infeasible", reason or answer["reason"])
@@ -230,7 +230,9 @@ async def test_what_can_never_fit_fails_without_waiting(open_lab, wanted, reason
     ("limit", "amounts", "words"),
     [("MAX_WAITERS", (1, 1, 1), "2 requests"), ("MAX_WAIT_GROUPS", (1, 0.5, 0.25), "2 different requests")],
 )
-async def test_a_waiter_past_a_limit_is_refused_and_told_why(open_lab, monkeypatch, limit, amounts, words):
+async def test_request_over_the_per_user_wait_queue_limit_is_refused_with_the_reason(
+    open_lab, monkeypatch, limit, amounts, words
+):
     monkeypatch.setattr(waitlist, limit, 4)
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
@@ -300,7 +302,7 @@ async def test_a_wait_that_times_out_during_its_grant_leaks_nothing(open_lab, mo
         await lab.until_empty()
 
 
-async def test_an_embedded_agent_that_ends_under_a_waiter_raises_in_its_block(open_lab):
+async def test_waiting_reserve_raises_agent_closed_when_the_embedded_agent_stops(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
 
         async def wait(agent):
@@ -314,7 +316,7 @@ async def test_an_embedded_agent_that_ends_under_a_waiter_raises_in_its_block(op
         await lab.stop("desk")
 
 
-async def test_the_ages_of_waits_that_have_ended_do_not_pile_up(open_lab, monkeypatch):
+async def test_waiting_times_of_finished_requests_do_not_accumulate_in_memory(open_lab, monkeypatch):
     monkeypatch.setattr(coordinator, "_AGE_SECONDS", 0.0)
     async with open_lab(box=0) as lab:
         for claim_id in "abc":
@@ -331,7 +333,7 @@ async def post(lab, route, **arguments):
 
 
 @pytest.mark.parametrize("route", ["reserve", "reserve-held"])
-async def test_waiting_over_http(open_lab, route):
+async def test_waiting_http_request_is_granted_on_release_and_dequeued_on_disconnect(open_lab, route):
     async with open_lab(box=1) as lab:
         await lab.add("desk", api={"http_socket": str(lab.folder / "http.sock")})
         await lab.call("box", "claim", claim_id="first", gpus=1)
@@ -351,7 +353,7 @@ async def test_waiting_over_http(open_lab, route):
             await lab.until_empty()
 
 
-async def test_a_short_job_uses_what_is_kept_although_equal_longer_ones_are_older(open_lab):
+async def test_short_job_backfills_a_reserved_gpu_ahead_of_older_longer_jobs(open_lab):
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         answers = {}
         await lab.call("box", "claim", claim_id="first", gpus=1, time_s=600)
@@ -363,7 +365,7 @@ async def test_a_short_job_uses_what_is_kept_although_equal_longer_ones_are_olde
         nursery.cancel_scope.cancel()
 
 
-async def test_a_waiter_whose_id_a_node_refuses_does_not_stop_its_place(open_lab):
+async def test_waiting_request_with_a_conflicting_id_does_not_block_the_next_request(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         answers = {}
         await lab.call("box", "claim", claim_id="first", gpus=1)
@@ -376,7 +378,7 @@ async def test_a_waiter_whose_id_a_node_refuses_does_not_stop_its_place(open_lab
         nursery.cancel_scope.cancel()
 
 
-async def test_a_waiter_follows_the_name_of_a_node_that_was_installed_anew(open_lab):
+async def test_request_waiting_for_a_named_node_is_granted_after_that_node_is_reinstalled(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         answers = {}
         await lab.call("box", "claim", claim_id="first", gpus=1)

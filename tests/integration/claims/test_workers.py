@@ -5,7 +5,7 @@ from shoal.agent import Client
 from shoal.placement.nodes.runtimes import RESTART_SECONDS, Runtime
 
 
-async def test_a_replacement_passes_an_older_waiter_that_asks_the_same_for_another_name(open_lab):
+async def test_replacement_worker_is_granted_before_an_older_request_of_another_service(open_lab):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as waiters:
 
         async def reserve(claim_id, worker):
@@ -31,7 +31,7 @@ async def test_a_replacement_passes_an_older_waiter_that_asks_the_same_for_anoth
         waiters.cancel_scope.cancel()
 
 
-async def test_other_nodes_hear_that_a_worker_is_near_its_limit(open_lab):
+async def test_other_nodes_see_a_trouble_label_on_a_worker_near_its_time_limit(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("desk", "reserve", claim_id="w", gpus=1, time_s=1, grace_s=60)
         with lab["box"].published("chat", "w", "h:1", claim_id="w"):
@@ -39,7 +39,7 @@ async def test_other_nodes_hear_that_a_worker_is_near_its_limit(open_lab):
             assert lab["desk"].workers("chat")[0].labels == {"shoal.trouble": "time"}
 
 
-async def test_the_first_agent_of_a_joint_restart_lists_the_workers_that_it_knew(open_lab):
+async def test_after_a_cluster_restart_remembered_workers_are_suspect_until_their_node_returns(open_lab):
     def listed():
         with Client(str(lab.folder / "desk.sock")) as client:
             return [(worker.node, worker.handle, worker.state) for worker in client.workers("chat")]

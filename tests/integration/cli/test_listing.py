@@ -55,7 +55,7 @@ async def test_members_takes_names_or_a_requirement(shoal, labelled, words, name
     assert await shoal("members", *words, "-q") == (0, "".join(f"{name}\n" for name in names.split()), "")
 
 
-async def test_what_is_meant_wrongly_is_told(shoal, labelled):
+async def test_invalid_members_arguments_get_an_error_with_a_hint(shoal, labelled):
     code, _, err = await shoal("members", "n9")
     assert (code, "no node is called 'n9'" in err) == (3, True)
     code, _, err = await shoal("members", "--filter", "zone>>5")
@@ -90,7 +90,7 @@ async def test_what_is_meant_wrongly_is_told(shoal, labelled):
         (("--sort", "vram"), "n2 n3 n1"),
     ],
 )
-async def test_the_order_is_by_value_and_unknown_last(shoal, labelled, make_node, options, order):
+async def test_sort_orders_nodes_by_value_with_unknown_values_last(shoal, labelled, make_node, options, order):
     for number, load in ((1, 1100), (2, 200), (3, 30)):
         held = labelled.view.get(f"{number:032x}")
         labelled.view = labelled.view.replace(attrs.evolve(held, vitals=make_node(number, load=load).vitals))
@@ -99,7 +99,7 @@ async def test_the_order_is_by_value_and_unknown_last(shoal, labelled, make_node
     assert [node["name"] for node in nodes] == order.split()
 
 
-async def test_columns_are_chosen_and_labels_told_apart(shoal, labelled):
+async def test_columns_flag_selects_columns_and_quotes_ambiguous_text_labels(shoal, labelled):
     code, out, _ = await shoal("members", "--columns", "name,label:slot,label:ready,weight", "--sort", "name")
     assert code == 0
     assert [line.split() for line in out.splitlines()] == [
@@ -113,7 +113,7 @@ async def test_columns_are_chosen_and_labels_told_apart(shoal, labelled):
     assert "SCHEDULE" in (await shoal("members", "-o", "wide"))[1]
 
 
-async def test_csv_is_for_programs(shoal, labelled, backend, make_node):
+async def test_csv_output_has_raw_numbers_and_escapes_spreadsheet_formulas(shoal, labelled, backend, make_node):
     evil = attrs.evolve(make_node(2), name='a,"b"', capabilities=NodeCapabilities({"x": "=cmd|' /C calc'!A0"}))
     backend.view = backend.view.replace(evil)
     code, out, _ = await shoal("members", "-o", "csv", "--columns", "name,ram,load,seen,label:x,label:ready")
@@ -128,13 +128,13 @@ async def test_csv_is_for_programs(shoal, labelled, backend, make_node):
     assert not (await shoal("find", "-o", "csv", "--no-headers"))[1].startswith("name")
 
 
-async def test_find_can_be_quiet_also_about_nothing(shoal, labelled):
+async def test_find_quiet_prints_only_names_and_nothing_without_a_match(shoal, labelled):
     assert await shoal("find", "gpu_nvidia", "-q") == (0, "n3\n", "")
     assert await shoal("find", "ram_mb>=64TiB", "-q") == (3, "", "")
     assert (await shoal("find", "node.name=n1", "-q"))[1] == "n1\n"
 
 
-async def test_show_takes_several_nodes_or_none(shoal, labelled):
+async def test_show_accepts_several_nodes_and_defaults_to_the_local_node(shoal, labelled):
     code, out, _ = await shoal("show")
     assert (code, out.split()[:2]) == (0, ["name", "n1"])
     out = (await shoal("show", "n2", "n3"))[1]
@@ -148,7 +148,7 @@ async def test_show_takes_several_nodes_or_none(shoal, labelled):
     assert (await shoal("show", "n2", "n9"))[0] == 3
 
 
-async def test_forget_all_dead(shoal, labelled, backend):
+async def test_forget_all_dead_removes_only_the_dead_nodes(shoal, labelled, backend):
     assert await shoal("forget", "--all-dead") == (0, "n2 is forgotten\n", "")
     assert await shoal("forget", "--all-dead") == (0, "no node is dead\n", "")
     assert [record.name for record in backend.view] == ["n1", "n3"]
@@ -156,7 +156,7 @@ async def test_forget_all_dead(shoal, labelled, backend):
     assert (await shoal("forget", "n1", "--all-dead"))[0] == 2
 
 
-async def test_history_since(shoal, backend):
+async def test_history_since_lists_only_entries_within_the_duration(shoal, backend):
     await shoal("fail", "n2", "exec-crash", "go build")
     backend.time += 7200
     await shoal("fail", "n3", "exec-crash", "go build")
@@ -169,7 +169,7 @@ async def test_history_since(shoal, backend):
 
 
 @pytest.mark.parametrize(("word", "meant"), [("ls", "members"), ("nodes", "members"), ("info", "show or shoal status")])
-async def test_names_of_other_programs_are_understood(shoal, word, meant):
+async def test_command_names_from_other_tools_get_a_did_you_mean_hint(shoal, word, meant):
     code, _, err = await shoal(word)
     assert (code, f"did you mean shoal {meant}?" in err) == (2, True)
 
@@ -211,7 +211,7 @@ async def test_watch_repeats_until_ctrl_c(shoal, backend, socket_path, make_node
     assert code == 130
 
 
-async def test_watch_on_a_pipe_is_one_list_after_the_other(shoal, backend, socket_path):
+async def test_members_watch_on_a_pipe_prints_the_lists_one_after_another(shoal, backend, socket_path):
     command = [
         sys.executable,
         "-m",
@@ -237,7 +237,7 @@ async def test_watch_on_a_pipe_is_one_list_after_the_other(shoal, backend, socke
 
 
 @pytest.mark.parametrize(("words", "code"), [(("forget", "--all-dead"), 4), (("override", "n1"), 3)])
-async def test_an_answer_with_a_failure_is_one_json_document(shoal, labelled, backend, words, code):
+async def test_failing_command_with_a_result_prints_exactly_one_json_document(shoal, labelled, backend, words, code):
     """The error once followed the answer on stdout, so that no JSON parser could read the output."""
 
     def refuse(_node_id):
@@ -249,7 +249,7 @@ async def test_an_answer_with_a_failure_is_one_json_document(shoal, labelled, ba
     assert "no node is dead" not in (await shoal(*words))[1]
 
 
-async def test_a_second_filter_is_not_dropped_in_silence(shoal, labelled):
+async def test_repeated_filter_flag_warns_that_only_the_last_filter_applies(shoal, labelled):
     code, out, err = await shoal("members", "--filter", "zone=b", "--filter", "gpu_nvidia", "-o", "name")
     assert (code, out) == (0, "n2\nn3\n")
     assert "only --filter gpu_nvidia counts, and not 'zone=b'; for all of them, join them with commas" in err
@@ -284,7 +284,7 @@ async def test_a_limit_warns_only_if_it_hides_a_node_that_sorts_earlier(shoal, l
     assert await first(f"--sort={towards_other}label:slot", "-q") == (best, "")
 
 
-async def test_a_count_warns_like_a_limit(shoal):
+async def test_count_with_sort_warns_when_it_hides_a_node_that_sorts_earlier(shoal):
     async def warnings(*options):
         return json.loads((await shoal("find", *options, "-o", "json"))[1])["warnings"]
 

@@ -68,7 +68,7 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
     assert "another key, no key, or another cluster name" in packets.todo
 
 
-async def test_isolated_cpus_are_named_with_the_setting_that_holds_them_back(monkeypatch, tmp_path):
+async def test_doctor_reports_isolated_cpus_and_suggests_a_reserve_cpus_value(monkeypatch, tmp_path):
     cpus = frozenset(range(8))
     monkeypatch.setattr(
         "shoal.agent.daemon.doctor_collector.cpu_sets", lambda: survey.CpuSets(cpus, cpus, frozenset({5, 6, 7}))

@@ -10,7 +10,7 @@ from shoal.gossip.values.effects import Changed
 @pytest.mark.parametrize(
     ("is_embedded", "is_forgotten", "is_reviewed"), [(False, False, False), (False, True, True), (True, False, True)]
 )
-async def test_a_service_reviews_its_gpus_only_for_a_program_or_a_forgotten_neighbour(
+async def test_gpu_ownership_is_rechecked_only_when_a_local_peer_is_embedded_or_forgotten(
     nursery, eventually, is_embedded, is_forgotten, is_reviewed
 ):
     async def start(name, seeds=(), **options):

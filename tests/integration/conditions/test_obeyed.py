@@ -60,7 +60,7 @@ def test_a_condition_is_obeyed_or_named_in_a_warning(entry, seed, cluster):
         assert found is None, f"{condition.way}: {condition.given}"
 
 
-def test_a_claim_has_the_warning_about_a_size_without_its_unit(cluster):
+def test_reserve_warns_about_a_size_without_a_unit(cluster):
     with cluster.client.reserve(cpus=0.1, require="ram_mb>=128") as claim:
         assert claim.warnings == ("ram_mb>=128 means 128 MiB; write ram_mb>=128GB for GB",)
     with cluster.client.reserve(cpus=0.1, require="ram_mb>=128MiB, !hipaa") as claim:
@@ -68,7 +68,7 @@ def test_a_claim_has_the_warning_about_a_size_without_its_unit(cluster):
 
 
 @pytest.mark.parametrize("node", [None, "box"])
-def test_a_claim_on_a_named_node_has_that_warning_too(cluster, node):
+def test_claim_on_a_named_node_warns_about_a_size_without_a_unit(cluster, node):
     warning = "ram_mb>=128 means 128 MiB; write ram_mb>=128GB for GB"
     with cluster.client.hold("held", node=node, cpus=0.1, require="ram_mb>=128") as claim:
         assert (claim.granted, claim.warnings, "warnings" in claim) == (True, (warning,), False)
@@ -78,7 +78,7 @@ def test_a_claim_on_a_named_node_has_that_warning_too(cluster, node):
         assert claim.warnings == ()
 
 
-def test_a_refusal_says_why_and_ends_when_a_suitable_node_joins(tmp_path):
+def test_refused_request_gives_a_reason_and_succeeds_after_a_suitable_node_joins(tmp_path):
     hipaa = PlacementRequirement().has("hipaa")
     text = "train on 8 GPUs with 80 GB"
     large = LABELS["box"] | {"hipaa": True, "gpu_count": 8, "gpu_vram_mb": 81559}

@@ -164,7 +164,7 @@ def ask(cluster, caplog, capsys, monkeypatch):
 
 @pytest.mark.filterwarnings("error::UserWarning")
 @pytest.mark.parametrize("entry", WARNING_ENTRIES, ids=lambda entry: entry.name.replace(" ", "_"))
-def test_a_doubtful_request_gets_one_warning_and_its_sound_spelling_none(entry, ask):
+def test_questionable_request_gets_exactly_one_warning_and_its_corrected_form_gets_none(entry, ask):
     doubts = [doubt for doubt in DOUBTS if takes(entry, doubt.doubtful)]
     assert doubts
     channel = channel_of(entry)
@@ -193,13 +193,13 @@ def test_a_call_that_returns_a_list_logs_a_warning_once_and_a_hint_never(cluster
 
 @pytest.mark.parametrize("handle", ["client", "aio", "replica", "aio replica", "embedded"])
 @pytest.mark.parametrize("fake", [mock.Mock, SimpleNamespace])
-def test_a_programs_test_may_fake_the_result_of_find(cluster, handle, fake):
+def test_find_suitable_nodes_works_when_find_is_mocked(cluster, handle, fake):
     shoal = cluster.handles[handle]
     with mock.patch.object(type(shoal), "find", return_value=fake(nodes=("a",))):
         assert cluster.finished(shoal.find_suitable_nodes("score>=0.3")) == ("a",)
 
 
-def test_a_refusal_carries_the_warning(cluster):
+def test_refused_reserve_includes_the_warning_about_its_requirement(cluster):
     outcome = cluster.client.call("reserve", {"claim_id": new_id(), "cpus": 1, "requirement": "roles=db"})
     assert not outcome["ok"]
     (warning,) = outcome["warnings"]

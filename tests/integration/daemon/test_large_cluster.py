@@ -18,7 +18,7 @@ def config(*seeds):
     )
 
 
-async def test_the_calls_are_imported_in_a_thread_when_the_cluster_becomes_large(monkeypatch):
+async def test_call_handlers_are_imported_in_a_thread_when_the_cluster_becomes_large(monkeypatch):
     load, asked, threads = table._import_call_handler, threading.Event(), set()
 
     def noted(name):

@@ -35,7 +35,7 @@ async def test_the_watchdog_is_pinged_from_the_loop(nursery, tmp_path, autojump_
         assert heard == 3
 
 
-async def test_without_a_watchdog_nobody_pings(autojump_clock):
+async def test_watchdog_task_returns_at_once_when_systemd_has_no_watchdog_configured(autojump_clock):
     await SystemdNotifier({"NOTIFY_SOCKET": "/run/notify"}).run_watchdog()
     await SystemdNotifier({"WATCHDOG_USEC": "10000000"}).run_watchdog()
     assert trio.current_time() == 0

@@ -33,7 +33,7 @@ def no_disk(_config, _reread):
     raise StateUnusable("/mnt/state", "Input/output error", errno.EIO)
 
 
-async def test_a_start_that_takes_long_ends_so_that_it_holds_up_no_boot(manager, autojump_clock):
+async def test_start_under_systemd_gives_up_within_20_seconds_so_that_boot_is_not_blocked(manager, autojump_clock):
     """A unit that is still starting blocks multi-user.target and apt. systemd restarts it after exit code 75."""
     _send, signals = trio.open_memory_channel(0)
     with pytest.raises(TryAgain, match="Input/output error"):
@@ -47,7 +47,7 @@ async def test_a_start_that_takes_long_ends_so_that_it_holds_up_no_boot(manager,
     assert not any("READY=1" in lines for lines in told), "the agent is never reported as ready"
 
 
-async def test_without_a_service_manager_it_waits_for_ever_and_reads_its_configuration_again(nursery, autojump_clock):
+async def test_start_without_systemd_retries_forever_and_rereads_the_configuration_on_sighup(nursery, autojump_clock):
     send, signals = trio.open_memory_channel(0)
 
     def make(config, reread):

@@ -52,7 +52,7 @@ def until(changes, kind):
     raise AssertionError(f"no {kind} among many")
 
 
-def test_a_program_without_any_loop_has_an_agent_and_asks_it(config):
+def test_synchronous_program_can_query_and_change_an_agent_thread(config):
     with AgentThread(config()) as agent, agent.changes() as changes:
         assert [node.name for node in agent.find("zone=a")] == ["one"]
         assert agent.place("run a job").node.name == "one"
@@ -69,7 +69,7 @@ def test_a_program_without_any_loop_has_an_agent_and_asks_it(config):
     assert "shoal-agent" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_two_find_each_other_and_each_hears_of_the_others_end(config):
+def test_two_agent_threads_see_each_other_join_and_leave(config):
     with AgentThread(config("one")) as one, one.changes() as changes:
         with AgentThread(config("two", seeds=[one.address])) as two:
             two.joined(timeout=PATIENCE)
@@ -95,7 +95,7 @@ QUESTIONS = (
 )
 
 
-def test_arguments_of_wrong_types_are_errors_of_shoal_and_harm_no_agent(config):
+def test_arguments_of_wrong_types_raise_only_shoal_errors_and_leave_the_agent_working(config):
     """Calls an embedded agent, a client and a replica with arguments of wrong types."""
     with AgentThread(config()) as agent, Client(agent._agent._config.api.socket) as client, client.replica() as replica:
         for shoal in (agent, client, replica):
@@ -118,7 +118,7 @@ def test_a_start_that_fails_raises_in_the_callers_thread(config):
     second.stop()
 
 
-def test_one_that_is_ended_from_outside_says_so_to_whoever_waits_and_asks(config, tmp_path):
+def test_blocked_calls_raise_agent_closed_when_the_agent_is_stopped_from_outside(config, tmp_path):
     thread = AgentThread(config())
     agent = thread.start()
     changes, raised = agent.changes(), []
@@ -158,7 +158,7 @@ def test_a_callback_brings_changes_to_an_asyncio_loop(config):
     assert asyncio.run(main()) == (("tier",), 0)
 
 
-def test_a_callback_that_could_never_run_is_refused(config):
+def test_on_change_rejects_an_async_or_non_callable_callback(config):
     with AgentThread(config()) as agent:
         for call in (asyncio.Queue().put, 3):
             with pytest.raises(UsageError, match="not async"):
@@ -166,7 +166,7 @@ def test_a_callback_that_could_never_run_is_refused(config):
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])
-def test_a_callback_that_fails_harms_nobody(config, error):
+def test_exception_in_a_callback_does_not_stop_the_agent(config, error):
     called = threading.Event()
 
     def fail(_change):
@@ -182,7 +182,7 @@ def test_a_callback_that_fails_harms_nobody(config, error):
         assert agent.wait(1) == 1
 
 
-def test_what_waits_is_refused_in_the_agents_own_thread(config):
+def test_blocking_call_from_a_callback_in_the_agents_thread_raises_usage_error(config):
     with AgentThread(config()) as agent:
         raised = []
 
@@ -200,7 +200,7 @@ def test_what_waits_is_refused_in_the_agents_own_thread(config):
         assert raised
 
 
-async def test_a_trio_program_may_have_one_too(config):
+async def test_trio_program_can_run_an_agent_thread(config):
     with trio.fail_after(30):
         thread = AgentThread(config())
         agent = await trio.to_thread.run_sync(thread.start)
@@ -260,7 +260,7 @@ def program(tmp_path, watcher):
 
 
 @pytest.mark.parametrize("end", ["", "raise SystemExit(3)", "raise ValueError('no')"])
-def test_at_the_end_of_the_program_the_agent_leaves(program, watcher, end):
+def test_agent_leaves_the_cluster_when_the_program_exits(program, watcher, end):
     process = program(end)
     assert until(watcher[1], "left").node.name == "child"
     _, errors = process.communicate(timeout=PATIENCE)
@@ -268,7 +268,7 @@ def test_at_the_end_of_the_program_the_agent_leaves(program, watcher, end):
     assert "Traceback" not in errors or "ValueError" in errors
 
 
-def test_ctrl_c_comes_to_the_program_and_the_agent_says_goodbye(program, watcher):
+def test_ctrl_c_interrupts_the_program_and_the_agent_leaves_the_cluster(program, watcher):
     process = program(
         """
         try:
@@ -287,7 +287,7 @@ def test_ctrl_c_comes_to_the_program_and_the_agent_says_goodbye(program, watcher
     assert process.wait(PATIENCE) == 0
 
 
-def test_a_forked_child_holds_nothing_of_it_and_ends_by_itself(program, watcher):
+def test_forked_child_inherits_no_agent_lock_and_exits_normally(program, watcher):
     process = program(
         """
         child = os.fork()
@@ -313,14 +313,14 @@ def test_a_forked_child_holds_nothing_of_it_and_ends_by_itself(program, watcher)
     assert process.wait(PATIENCE) == 0
 
 
-def test_settings_of_a_wrong_type_are_a_bad_configuration():
+def test_settings_of_a_wrong_type_raise_bad_configuration():
     with pytest.raises(BadConfiguration, match="expected a Config, got dict"):
         AgentThread({"api": "none"}).start()
     with pytest.raises(BadConfiguration, match="got str"):
         Config.of("shoal.toml")
 
 
-def test_a_client_takes_a_path_and_a_node_and_refuses_options_that_are_no_map(config, tmp_path):
+def test_client_accepts_path_and_node_objects_and_rejects_non_mapping_options(config, tmp_path):
     with AgentThread(config()), Client(tmp_path / "one.sock") as client:
         with pytest.raises(Refused):
             client.forget(client.show())
@@ -336,7 +336,7 @@ def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatc
         assert len(next(one.events())["nodes"]) == 2
 
 
-def test_events_that_are_not_read_are_merged_and_end_with_the_agent(config, monkeypatch):
+def test_unread_events_are_coalesced_and_the_stream_closes_with_the_agent(config, monkeypatch):
     monkeypatch.setattr("shoal.agent.embedding.streams.INITIAL_STREAM_CREDIT", 2)
     with AgentThread(config()) as agent:
         events = agent.events()
@@ -348,6 +348,6 @@ def test_events_that_are_not_read_are_merged_and_end_with_the_agent(config, monk
         list(events)
 
 
-def test_stream_refuses_a_call_with_one_answer(config):
+def test_stream_method_rejects_a_non_streaming_call(config):
     with AgentThread(config()) as agent, pytest.raises(UsageError, match="status is not a stream"):
         next(agent.stream("status"))

@@ -16,7 +16,7 @@ def test_this_machine_is_detected_and_checked_without_an_agent():
 
 
 @pytest.mark.parametrize("name", ["require", "requirement"])
-async def test_every_method_takes_the_builder_under_both_names(pair, name):
+async def test_query_methods_accept_a_requirement_builder_as_require_or_requirement(pair, name):
     given = {name: WANTED}
 
     def use(shoal):
@@ -39,7 +39,7 @@ async def test_every_method_takes_the_builder_under_both_names(pair, name):
         assert first.explain(**given).eligible_count == 1
 
 
-async def test_the_node_of_an_answer_has_the_capabilities_of_the_view(pair):
+async def test_node_from_a_client_has_the_same_capabilities_as_from_the_embedded_agent(pair):
     async with pair() as (ask, first, _):
         (node,), (embedded,) = await ask(lambda shoal: shoal.find(WANTED)), first.find(WANTED)
         shown = await ask(lambda shoal: shoal.show("two"))

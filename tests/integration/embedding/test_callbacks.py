@@ -57,7 +57,7 @@ def kinds_until(kinds, last):
     return list(iter(lambda: kinds.get(timeout=PATIENCE), last))
 
 
-def test_a_callback_that_needs_the_writers_lock_runs_after_the_write_and_the_agent_runs_meanwhile(agent, during_write):
+def test_callback_that_needs_the_writers_lock_runs_after_the_write_without_deadlock(agent, during_write):
     lock = threading.Lock()
     kinds = queue.Queue()
 
@@ -109,7 +109,7 @@ def test_a_second_write_neither_blocks_the_loop_nor_delays_the_callbacks_further
     assert called_in_time == [True]
 
 
-def test_a_writer_without_a_lock_returns_after_the_callbacks_that_it_has_delayed(agent, during_write, monkeypatch):
+def test_write_returns_only_after_the_callbacks_that_it_delayed_have_run(agent, during_write, monkeypatch):
     monkeypatch.setattr(agent_thread, "_CATCH_UP_SECONDS", PATIENCE)
     kinds = []
 

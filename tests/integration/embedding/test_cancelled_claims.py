@@ -64,7 +64,7 @@ CLAIMING = {
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_claim_that_is_cancelled_on_its_way_holds_nothing(pair, delay_claim, when):
+async def test_claim_cancelled_while_being_forwarded_leaves_no_claim_behind(pair, delay_claim, when):
     async with pair() as (_, first, second):
         for name, call in CLAIMING.items():
             async with cancelled_at(delay_claim(when), call, first):
@@ -85,7 +85,7 @@ async def test_a_cancelled_call_never_ends_a_claim_that_another_call_was_granted
         assert await second.release("a"), "an earlier call lost its claim"
 
 
-async def test_an_asyncio_task_that_is_cancelled_on_its_way_holds_nothing(pair, delay_claim):
+async def test_asyncio_task_cancelled_while_its_claim_is_forwarded_leaves_no_claim_behind(pair, delay_claim):
     async def cancel_each(path):
         async with aio.Client(path) as client, asyncio.timeout(20):
             for call in CLAIMING.values():

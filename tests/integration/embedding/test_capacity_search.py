@@ -6,7 +6,7 @@ from shoal.agent.supervision import capacity
 from shoal.agent.supervision.core.values import CapacitySearch
 
 
-async def test_only_a_change_that_frees_the_amounts_brings_the_next_search_soon(pair, monkeypatch):
+async def test_capacity_search_is_repeated_early_only_after_a_change_that_can_help(pair, monkeypatch):
     clock = types.SimpleNamespace(now=0.0, searches=0, monotonic=lambda: clock.now)
     monkeypatch.setattr(capacity, "time", clock)
 

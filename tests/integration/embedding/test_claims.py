@@ -26,13 +26,13 @@ async def until(holds):
 FULL = "not enough GPUs: 1 requested, 0 of 2 free, 1 short (2 claimed), held by "
 
 
-async def test_a_node_knows_since_when_it_is_here(pair):
+async def test_every_member_row_has_a_recent_since_ms_after_startup(pair):
     async with pair() as (ask, _, __):
         rows = await ask(lambda one: one.call("members")["nodes"])
         assert all(0 <= row["since_ms"] < 60_000 for row in rows)
 
 
-async def test_a_gpu_of_another_node_is_claimed_once_and_counts_as_reserved(pair):
+async def test_remote_gpu_is_granted_to_only_one_claim_and_shows_as_taken(pair):
     async with pair() as (ask, first, _):
         granted = await ask(lambda one: one.claim("a", node="two", gpus=1, memory_mb="4GiB", ttl_s=60))
         assert (granted["granted"], granted["name"], granted["gpus"]) == (True, "two", [0])
@@ -47,7 +47,7 @@ async def test_a_gpu_of_another_node_is_claimed_once_and_counts_as_reserved(pair
         assert (await ask(lambda one: one.claim("c", node="two", gpus=[0])))["granted"]
 
 
-async def test_place_claim_takes_what_it_shows(pair):
+async def test_place_claim_claims_gpus_on_the_chosen_node_and_is_denied_when_full(pair):
     async with pair() as (ask, _, __):
         task = {"requirement": "gpu_nvidia", "memory_request_mb": "1GiB"}
         placed = await ask(lambda one: one.place_claim(task, "a", gpus=2))
@@ -56,7 +56,7 @@ async def test_place_claim_takes_what_it_shows(pair):
         assert (full["ok"], full["claim"], [node["name"] for node in full["denied"]]) == (False, None, ["two"])
 
 
-async def test_place_claims_in_each_way_in(pair):
+async def test_place_with_claim_works_through_every_kind_of_client(pair):
     task = {"requirement": "gpu_nvidia", "memory_request_mb": "1GiB"}
 
     def by_replica(client, **asked):
@@ -90,7 +90,7 @@ async def test_place_claims_in_each_way_in(pair):
             first.place(task, claim=True)
 
 
-async def test_nodes_with_too_few_gpus_are_not_asked_for_them(pair):
+async def test_place_with_claim_does_not_contact_nodes_with_too_few_gpus(pair):
     async with pair() as (ask, _, __):
         placed = await ask(lambda one: one.place("a job", claim={"gpus": 3}, explain="failure"))
         assert (placed.denied, placed.explanation.verdict) == ((), "infeasible")
@@ -108,7 +108,7 @@ async def test_an_embedded_agent_drains_another_node_which_learns_reason_and_dea
             assert 500 < node.schedule_deadline_s <= 601
 
 
-async def test_answers_describe_their_view_and_can_be_pickled(pair):
+async def test_query_results_carry_view_metadata_and_survive_pickling(pair):
     def answers(shoal):
         return shoal.find(), shoal.place("a job", claim=True), shoal.place("x"), shoal.explain("a"), shoal.members()
 
@@ -123,7 +123,7 @@ async def test_answers_describe_their_view_and_can_be_pickled(pair):
                 copy[0].labels["a"] = 1
 
 
-async def test_a_wrong_timeout_or_path_is_a_bad_argument(pair):
+async def test_invalid_timeout_or_socket_path_raises_bad_argument(pair):
     async with pair() as (ask, first, _):
         assert await ask(lambda one: one.wait(2, float("inf"))) == 2
         for wrong in ("3", float("nan")):
@@ -136,7 +136,7 @@ async def test_a_wrong_timeout_or_path_is_a_bad_argument(pair):
                 kind(3)
 
 
-async def test_a_restarted_target_refuses_what_was_decided_about_its_last_run(pair):
+async def test_claim_for_an_earlier_generation_of_a_node_is_denied(pair):
     async with pair() as (ask, first, second):
         (seen,) = (record for record in first.view if record.name == "two")
         denied = await ask(lambda one: one.claim("a", node="two", generation=seen.generation - 1))
@@ -147,7 +147,7 @@ async def test_a_restarted_target_refuses_what_was_decided_about_its_last_run(pa
         assert second.view.get(seen.node_id).state is NodeState.ALIVE
 
 
-async def test_a_sealed_cluster_cordons_from_anywhere(pair):
+async def test_encrypted_cluster_allows_drain_and_uncordon_from_another_node(pair):
     async with pair(sealed=True) as (ask, first, second):
         answer = await ask(lambda one: one.call("drain", {"node": "two", "reason": "new disks"}))
         assert (answer["name"], answer["schedulable"], answer["reason"]) == ("two", "draining", "new disks")
@@ -159,7 +159,7 @@ async def test_a_sealed_cluster_cordons_from_anywhere(pair):
         assert first.view is not None
 
 
-async def test_without_a_key_or_against_a_setting_nothing_is_changed_from_elsewhere(pair):
+async def test_remote_cordon_is_refused_without_a_key_or_with_remote_calls_disabled(pair):
     async with pair() as (ask, _, __):
         with pytest.raises(Refused, match="has no encryption key"):
             await ask(lambda one: one.call("cordon", {"node": "two"}))
@@ -170,14 +170,14 @@ async def test_without_a_key_or_against_a_setting_nothing_is_changed_from_elsewh
             await ask(lambda one: one.claim("a", node="two"))
 
 
-async def test_a_wrong_estimate_of_the_other_clock_is_corrected_and_the_call_repeated(pair, monkeypatch):
+async def test_remote_call_is_retried_after_correcting_a_wrong_clock_estimate(pair, monkeypatch):
     monkeypatch.setattr(RemoteCallSender, "_estimate_node_clock", lambda *_: 1e6)
     async with pair() as (ask, _, second):
         assert (await ask(lambda one: one.claim("a", node="two", gpus=1)))["granted"]
         assert len(await second.claims()) == 1
 
 
-async def test_a_dead_agent_is_not_asked(pair):
+async def test_call_to_a_dead_node_raises_try_again_without_being_sent(pair):
     async with pair() as (_, first, __):
         (seen,) = (record for record in first.view if record.name == "two")
         gone = attrs.evolve(seen, state=NodeState.DEAD)
@@ -185,7 +185,7 @@ async def test_a_dead_agent_is_not_asked(pair):
             await RemoteCallSender(driver=None, on_claims_received=None).forward_call(gone, "claims", {}, 0)
 
 
-async def test_the_host_of_an_agent_claims_and_holds_without_a_socket(pair):
+async def test_embedding_program_can_claim_hold_renew_and_release_without_a_socket(pair):
     async with pair() as (_, first, second):
         with trio.fail_after(PATIENCE):
             (two, *_) = first.find("gpu_nvidia")
@@ -258,7 +258,7 @@ async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkey
         assert await trio.to_thread.run_sync(program) == (True, False, [])
 
 
-async def test_nodes_that_were_not_chosen_have_their_true_fields(pair):
+async def test_nodes_in_explanations_and_runner_ups_have_their_real_weight_and_state(pair):
     def nodes(shoal):
         told = shoal.explain("gpu_nvidia", node="one")
         return (
@@ -280,7 +280,7 @@ async def test_nodes_that_were_not_chosen_have_their_true_fields(pair):
         assert (node.schedulable, node.schedule_reason) == ("draining", "why")
 
 
-async def test_a_repeated_placement_returns_its_claim_until_that_has_ended(pair):
+async def test_repeated_place_with_the_same_claim_id_returns_the_existing_claim(pair):
     async with pair() as (ask, first, second):
 
         def place(avoid, **more):

@@ -190,7 +190,7 @@ def node_lists(idle):
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)
-def test_each_kind_of_node_and_task_gives_the_answer_for_records_and_a_task(name, idle, node_lists):
+def test_placement_functions_give_the_same_result_for_every_node_and_task_type(name, idle, node_lists):
     for form, make in TASKS.items():
         given, task = make(idle)
         expected = answer(name, idle.agent.view.records, task)
@@ -199,7 +199,7 @@ def test_each_kind_of_node_and_task_gives_the_answer_for_records_and_a_task(name
 
 
 @pytest.mark.parametrize("name", list(filter(takes_a_task, FUNCTIONS)))
-def test_the_situation_of_each_client_gives_the_same_answer_for_any_nodes(name, idle, node_lists):
+def test_situation_from_any_client_gives_the_same_placement_for_every_node_type(name, idle, node_lists):
     expected = answer(name, idle.agent.view.records, idle.agent.situation(TEXT, seed=1))
     for handle in HANDLES:
         situation = getattr(idle, handle).situation(TEXT, seed=1)
@@ -274,7 +274,7 @@ def outcome(cluster, handle, name, **arguments):
 
 @pytest.mark.parametrize("handle", HANDLES)
 @pytest.mark.parametrize(("name", "parameter"), METHODS)
-def test_a_method_takes_an_object_like_its_text_or_map(name, parameter, handle, idle, used):
+def test_client_methods_treat_an_object_argument_like_its_text_or_dict_form(name, parameter, handle, idle, used):
     cluster = idle if required(getattr(Client, name)) == ["self"] else used
     for value, plain in OBJECTS[parameter]:
         expected = outcome(cluster, "client", name, **{parameter: plain})
@@ -283,7 +283,7 @@ def test_a_method_takes_an_object_like_its_text_or_map(name, parameter, handle, 
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-def test_the_task_of_a_decision_is_placed_again_with_its_demand(handle, idle):
+def test_placing_the_task_of_an_earlier_decision_keeps_its_resource_demand(handle, idle):
     first = idle.client.place(gpus=1, memory="100MiB")
     again = getattr(idle, handle).place(first.task)
     assert (again.node.name, again.task["demand"]) == ("box", first.task["demand"])
@@ -291,14 +291,14 @@ def test_the_task_of_a_decision_is_placed_again_with_its_demand(handle, idle):
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-def test_a_situation_treats_the_seed_of_an_options_object_as_place_does(handle, idle):
+def test_situation_and_place_treat_the_seed_of_an_options_object_alike(handle, idle):
     shoal = getattr(idle, handle)
     seeds = shoal.place("", Options(seed=5)).seed, shoal.situation("", Options(seed=5)).options.seed
     assert [seed == 5 for seed in seeds] == [handle not in IN_MEMORY] * 2
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-def test_a_field_that_the_socket_lacks_works_in_memory_and_is_refused_by_name_elsewhere(handle, idle):
+def test_task_field_missing_from_the_socket_protocol_works_only_in_process(handle, idle):
     shoal = getattr(idle, handle)
     task = Task(wants_gpu=True)
     if handle in IN_MEMORY:
@@ -309,14 +309,14 @@ def test_a_field_that_the_socket_lacks_works_in_memory_and_is_refused_by_name_el
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-def test_a_task_in_place_of_a_requirement_is_refused_with_the_right_call(handle, idle):
+def test_task_passed_as_a_requirement_is_rejected_with_a_hint_to_use_the_task_keyword(handle, idle):
     with pytest.raises(BadRequirement, match="got Inference") as refusal:
         getattr(idle, handle).explain(infer_requirements(TEXT))
     assert "explain(task=task)" in refusal.value.hint
 
 
 @pytest.mark.parametrize("handle", ["client", "agent"])
-def test_the_librarys_choice_is_reserved_and_the_next_situation_counts_the_claim(handle, used):
+def test_node_chosen_by_the_library_can_be_reserved_and_then_counts_as_busy(handle, used):
     shoal = getattr(used, handle)
     task = Task(demand=Demand(cpus_milli=3000, memory_mb=8192))
     nodes = shoal.find("zone=a")
@@ -327,7 +327,7 @@ def test_the_librarys_choice_is_reserved_and_the_next_situation_counts_the_claim
         assert placement.explain_placement(nodes, shoal.situation(task)).verdict == "busy"
 
 
-def test_a_situation_waits_for_a_restarting_agent_like_any_query(tmp_path, monkeypatch):
+def test_situation_call_waits_for_a_restarting_agent(tmp_path, monkeypatch):
     monkeypatch.setattr("shoal.agent.client.client.RESTART_SECONDS", PATIENCE)
     with Client(tmp_path / "desk.sock", PATIENCE) as client, ThreadPoolExecutor(1) as thread:
         with agent_thread(tmp_path, "desk"):
@@ -338,7 +338,7 @@ def test_a_situation_waits_for_a_restarting_agent_like_any_query(tmp_path, monke
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-def test_the_keywords_key_and_seed_count_beside_an_options_object(handle, idle):
+def test_key_and_seed_keywords_apply_together_with_an_options_object(handle, idle):
     shoal = getattr(idle, handle)
     assert shoal.place("", Options(strict=True), seed=5).seed == 5
     for key in "abcdef":

@@ -81,7 +81,7 @@ class Crash(Exception):
 # The `async with` block
 
 
-async def test_the_agent_is_there_when_the_block_begins_and_gone_when_it_ends(config, tmp_path, free):
+async def test_open_agent_serves_inside_the_block_and_frees_its_resources_on_exit(config, tmp_path, free):
     async with open_agent(config(labels={"zone": "b"})) as agent:
         (node,) = agent.find_suitable_nodes("zone=b", limit=3)
         assert (node.name, node.addr) == ("one", seed(agent))
@@ -94,7 +94,7 @@ async def test_the_agent_is_there_when_the_block_begins_and_gone_when_it_ends(co
     assert held.get(node.node_id).name == node.name, "a view remains readable after the agent has ended"
 
 
-async def test_an_agent_without_a_configuration_needs_nothing(tmp_path, monkeypatch):
+async def test_open_agent_without_a_configuration_detects_the_local_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOAL_API_SOCKET", str(tmp_path / "api.sock"))
     monkeypatch.setattr(
         "shoal.agent.net.endpoint.bind_udp_and_tcp", lambda _host, _port: bind_udp_and_tcp("127.0.0.1", 0)
@@ -122,13 +122,13 @@ def test_a_seed_that_loopback_cannot_reach_is_among_the_warnings(config):
     assert warning.startswith("the seed 192.0.2.7 cannot be reached from the loopback address of gossip.bind")
 
 
-async def test_what_shoal_run_would_refuse_is_a_warning_in_a_config_that_was_not_checked(config):
+async def test_unvalidated_config_with_too_many_resources_logs_a_warning_at_startup(config):
     unchecked = attrs.evolve(config(), resources={f"licence{number}": 1 for number in range(33)})
     (warning,) = await warnings_at_the_start(unchecked)
     assert warning.endswith("expected at most 32 counters, got 33")
 
 
-async def test_a_second_run_is_the_same_node_in_a_new_generation(config):
+async def test_restarted_agent_keeps_its_node_id_and_gets_a_higher_generation(config):
     async with open_agent(config()) as agent:
         first = agent.token
     async with open_agent(config()) as agent:
@@ -137,14 +137,14 @@ async def test_a_second_run_is_the_same_node_in_a_new_generation(config):
     assert first[1] < second[1]
 
 
-async def test_after_joined_the_others_are_known(config):
+async def test_seed_node_is_listed_as_soon_as_joined_returns(config):
     async with open_agent(config("one")) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         with trio.fail_after(PATIENCE):
             await two.joined()
         assert {node.name for node in two.find_suitable_nodes()} == {"one", "two"}
 
 
-async def test_what_the_body_raises_comes_out_as_it_is(config, free):
+async def test_exception_in_the_open_agent_block_propagates_unwrapped(config, free):
     cause, context = KeyError("cause"), Crash("body")
     with pytest.raises(Crash) as caught:
         async with open_agent(config()) as agent:
@@ -155,7 +155,7 @@ async def test_what_the_body_raises_comes_out_as_it_is(config, free):
     free("one", agent.address)
 
 
-async def test_a_group_that_the_body_raises_comes_out_as_it_is(config):
+async def test_exception_group_in_the_open_agent_block_propagates_unchanged(config):
     group = ExceptionGroup("of the body", [Crash()])
     with pytest.raises(ExceptionGroup) as caught:
         async with open_agent(config()):
@@ -163,7 +163,7 @@ async def test_a_group_that_the_body_raises_comes_out_as_it_is(config):
     assert (caught.value.message, caught.value.exceptions) == (group.message, group.exceptions)
 
 
-async def test_a_body_that_returns_early_is_fine(config, free):
+async def test_early_return_from_the_open_agent_block_frees_the_agents_resources(config, free):
     async def body():
         async with open_agent(config()) as agent:
             return agent.address
@@ -172,7 +172,7 @@ async def test_a_body_that_returns_early_is_fine(config, free):
 
 
 @pytest.mark.parametrize("interrupt", [KeyboardInterrupt, SystemExit])
-async def test_an_interrupt_of_the_body_ends_the_agent_and_goes_on(config, free, interrupt):
+async def test_keyboard_interrupt_or_system_exit_stops_the_agent_and_propagates(config, free, interrupt):
     with pytest.raises(interrupt):
         async with open_agent(config()) as agent:
             raise interrupt
@@ -188,7 +188,7 @@ def let_it_crash(agent):
     agent._agent.parts.send_vitals = fail
 
 
-async def test_a_crash_of_the_agent_cancels_the_body_and_is_raised_in_its_place(config, free):
+async def test_agent_crash_cancels_the_open_agent_block_and_is_raised_there(config, free):
     crashed = []
 
     async def body():
@@ -205,7 +205,7 @@ async def test_a_crash_of_the_agent_cancels_the_body_and_is_raised_in_its_place(
     free("one", crashed[0].address)
 
 
-async def test_when_both_fail_both_are_told(config):
+async def test_errors_of_both_the_agent_and_the_block_are_raised_as_a_group(config):
     with pytest.RaisesGroup(Crash, ZeroDivisionError):
         async with open_agent(config()) as agent:
             let_it_crash(agent)
@@ -294,7 +294,7 @@ async def test_a_second_agent_is_refused_and_changes_nothing(config, tmp_path):
 
 
 @pytest.mark.parametrize("part", ["Node", "Roster", "NodeRecordManager"])
-async def test_an_agent_that_cannot_be_put_together_holds_nothing(config, free, monkeypatch, part):
+async def test_failed_agent_construction_frees_its_port_and_locks(config, free, monkeypatch, part):
     bound = []
 
     def bind(host, port):
@@ -356,13 +356,13 @@ async def test_queries_from_threads_meet_whole_views_while_it_changes(config):
         assert set(seen) == {1}
 
 
-async def test_a_requirement_that_does_not_parse_is_told(config):
+async def test_requirement_with_a_syntax_error_raises_bad_requirement(config):
     async with open_agent(config()) as agent:
         with pytest.raises(BadRequirement):
             agent.find_suitable_nodes("gpu>=")
 
 
-async def test_labels_are_set_in_the_view_at_once(config):
+async def test_set_labels_takes_effect_at_once_and_survives_a_restart(config):
     async with open_agent(config()) as agent:
         agent.set_labels({"spot": True})
         assert [node.name for node in agent.find_suitable_nodes("spot")] == ["one"]
@@ -418,7 +418,7 @@ async def test_a_cancelled_block_leaves_the_cluster(config):
             await next_of(changes, "left")
 
 
-async def test_without_leave_on_stop_the_agent_just_stops(config):
+async def test_agent_stopped_without_leave_on_stop_is_detected_as_failed(config):
     async with open_agent(config()) as one:
         with one.changes() as changes:
             async with open_agent(config("two", seeds=[seed(one)])) as two:
@@ -427,7 +427,7 @@ async def test_without_leave_on_stop_the_agent_just_stops(config):
             await next_of(changes, "failed")
 
 
-async def test_join_counts_those_that_answered(config, monkeypatch):
+async def test_join_returns_the_number_of_addresses_that_responded(config, monkeypatch):
     monkeypatch.setattr(backend, "JOIN_SECONDS", 0.3)
     async with open_agent(config()) as one, open_agent(config("two")) as two, open_agent(config("three")) as three:
         await three.join([one.address])
@@ -440,7 +440,7 @@ async def test_join_counts_those_that_answered(config, monkeypatch):
         assert await two.join([one.address, three.address]) == 2
 
 
-async def test_a_name_of_several_addresses_counts_once(config, monkeypatch):
+async def test_join_counts_a_host_name_with_several_addresses_once(config, monkeypatch):
     async with open_agent(config()) as one, open_agent(config("two")) as two, open_agent(config("three")) as three:
         names = {"both": (one.address, two.address), "one": (one.address, ("127.0.0.9", 9))}
 
@@ -452,7 +452,7 @@ async def test_a_name_of_several_addresses_counts_once(config, monkeypatch):
             assert await three.join([("both", 1), ("one", 1)]) == 2, "does not wait for all addresses of a name"
 
 
-async def test_one_that_left_is_not_counted_as_joined(config, monkeypatch):
+async def test_join_to_a_node_that_has_left_raises_try_again(config, monkeypatch):
     async with open_agent(config()) as one:
         with one.changes() as changes:
             async with open_agent(config("two", leave=True)) as two:
@@ -467,7 +467,7 @@ async def test_one_that_left_is_not_counted_as_joined(config, monkeypatch):
 # Events inside the agent
 
 
-async def test_a_leave_that_its_caller_gives_up_stops_the_agent_all_the_same(config):
+async def test_agent_stops_even_if_the_leave_call_is_cancelled(config):
     """When the client of `shoal leave` disconnects, the agent must still stop, because it is no longer a member."""
     async with open_agent(config()) as one:
         async with trio.open_nursery() as nursery:
@@ -482,7 +482,7 @@ async def test_a_leave_that_its_caller_gives_up_stops_the_agent_all_the_same(con
         assert one.view.get(agent.handle.node_id).state is NodeState.LEFT
 
 
-async def test_a_new_identity_is_stored_and_shown(config, tmp_path):
+async def test_new_generation_is_announced_to_watchers_and_persisted(config, tmp_path):
     async with open_agent(config()) as agent:
         inner = agent._agent.parts.observer
         generation = agent.token[1] + 10
@@ -525,7 +525,9 @@ async def test_one_of_two_agents_with_a_copied_state_takes_a_new_id(config, tmp_
 
 
 @pytest.mark.parametrize("contact", ["a member", "the original", "an earlier peer"])
-async def test_a_clone_that_boots_leaves_the_original_its_id(config, tmp_path, eventually, monkeypatch, contact):
+async def test_cloned_machine_takes_a_new_id_and_the_original_keeps_its_id(
+    config, tmp_path, eventually, monkeypatch, contact
+):
     async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         await eventually(lambda: len(one.view) == len(two.view) == 2)
         await two._agent.parts.peers.save()
@@ -561,13 +563,13 @@ async def test_a_disk_that_fails_does_not_stop_a_running_agent(config, monkeypat
         assert agent.token == (node_id, generation + 1)
 
 
-async def test_the_status_holds_what_the_sockets_refused(config, tmp_path, eventually):
+async def test_status_counts_invalid_streams_on_the_gossip_port(config, tmp_path, eventually):
     async with open_agent(config()) as agent, await trio.open_tcp_stream(*agent.address) as stream:
         await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
         await eventually(lambda: agent._agent.handle.status()["gossip"].get("streams: no frame") == 1)
 
 
-async def test_a_cluster_that_went_down_as_a_whole_finds_itself_without_seeds(config, tmp_path):
+async def test_fully_restarted_cluster_reforms_from_stored_peers_without_seeds(config, tmp_path):
     async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         await knows(two, 2)
     state = StateDirectory(tmp_path / "two.state")
@@ -578,7 +580,7 @@ async def test_a_cluster_that_went_down_as_a_whole_finds_itself_without_seeds(co
         await knows(one, 2)
 
 
-async def test_one_that_is_alone_does_not_forget_the_others(config, tmp_path):
+async def test_agent_that_runs_alone_keeps_its_stored_peer_addresses(config, tmp_path):
     async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         await knows(two, 2)
     async with open_agent(config("two")):
@@ -588,7 +590,7 @@ async def test_one_that_is_alone_does_not_forget_the_others(config, tmp_path):
     state.close()
 
 
-async def test_nothing_of_an_agent_stays_open(config):
+async def test_stopped_agents_leak_no_file_descriptors_or_threads(config):
     import psutil
 
     async def descriptors():
@@ -610,7 +612,7 @@ async def test_nothing_of_an_agent_stays_open(config):
 
 
 @pytest.mark.parametrize(("group", "warned"), [("no-such-group-here", True), ("", False), (None, False)])
-async def test_a_group_that_was_asked_for_and_is_not_there_is_told(config, group, warned):
+async def test_missing_socket_group_is_logged_only_if_it_was_configured_explicitly(config, group, warned):
     chosen = config()
     origins = {name: origin for name, origin in chosen.origins.items() if name != "api.group" or group is not None}
     api = attrs.evolve(chosen.api, group="no-such-group-here" if group is None else group)
@@ -632,7 +634,7 @@ async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
     assert lines == [("cordon", "ok"), ("publish_runtime", "ok"), ("renew", "refused")]
 
 
-async def test_status_lists_a_long_dead_node_where_older_clients_do_not_wait_for_it(config, monkeypatch):
+async def test_status_lists_long_dead_nodes_separately_from_missed_nodes(config, monkeypatch):
     peers = KnownPeer("127.0.0.1:2", "2" * 32, "late"), KnownPeer("127.0.0.1:3", "3" * 32, "dead", died_at=1)
     async with open_agent(config()) as one:
         monkeypatch.setattr(one._agent.parts.peers, "missed_peers", lambda: peers)

@@ -69,7 +69,7 @@ CALLS = [
 ]
 
 
-async def test_a_body_that_watches_is_cancelled_by_a_stop_from_outside(config, tmp_path):
+async def test_external_stop_raises_agent_stopped_in_a_block_that_is_watching(config, tmp_path):
     with Client(str(tmp_path / "one.sock")) as client, pytest.raises(AgentStopped):  # noqa: PT012
         async with open_agent(config()) as agent, contextlib.aclosing(agent.watch()) as changes:
             await anext(changes)
@@ -80,7 +80,7 @@ async def test_a_body_that_watches_is_cancelled_by_a_stop_from_outside(config, t
                 pass
 
 
-async def test_an_agent_that_is_ended_from_outside_ends_its_block(config, tmp_path):
+async def test_external_stop_cancels_the_open_agent_block_and_raises_agent_stopped(config, tmp_path):
     outcome = []
     with pytest.raises(AgentStopped, match="stopped from outside"):  # noqa: PT012
         async with open_agent(config()) as agent:
@@ -103,7 +103,7 @@ async def test_an_agent_that_is_ended_from_outside_ends_its_block(config, tmp_pa
     assert agent.token[0], "the identity is still readable"
 
 
-async def test_a_call_that_waits_in_a_thread_ends_with_the_agent(config, eventually):
+async def test_call_waiting_in_a_thread_raises_agent_closed_when_the_agent_stops(config, eventually):
     async def wait(agent):
         with pytest.raises(AgentClosed):
             await in_thread(lambda: agent.call("wait", {"members": 5}, timeout=20))
@@ -120,7 +120,7 @@ async def watch_all(agent):
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("call", [watch_all, lambda agent: agent.wait(5), lambda agent: agent.joined()])
-async def test_a_call_that_waits_outside_the_block_ends_with_the_agent(config, call, is_cancelled):
+async def test_call_waiting_in_an_outer_task_raises_agent_closed_when_the_agent_stops(config, call, is_cancelled):
     async def wait(agent):
         with trio.fail_after(PATIENCE), pytest.raises(AgentClosed):
             await call(agent)
@@ -134,7 +134,7 @@ async def test_a_call_that_waits_outside_the_block_ends_with_the_agent(config, c
                     scope.cancel()
 
 
-async def test_the_limit_of_a_request_does_not_shorten_a_wait_in_the_host(config, mock_clock):
+async def test_embedded_wait_with_an_infinite_timeout_is_still_waiting_after_two_days(config, mock_clock):
     mock_clock.rate = 1
     async with open_agent(config()) as agent, trio.open_nursery() as nursery:
         nursery.start_soon(agent.wait, 2, float("inf"))
@@ -145,7 +145,7 @@ async def test_the_limit_of_a_request_does_not_shorten_a_wait_in_the_host(config
         nursery.cancel_scope.cancel()
 
 
-async def test_after_the_block_every_call_says_that_it_is_closed(config):
+async def test_every_call_after_the_block_raises_agent_closed(config):
     async with open_agent(config()) as agent:
         for use in CALLS:
             use(agent)
@@ -189,7 +189,7 @@ async def test_no_task_of_an_agent_is_interrupted_by_ctrl_c(config, tmp_path):
         assert [task.name for task in tasks if not is_protected(task)] == []
 
 
-async def test_an_exception_of_the_body_is_raised_while_its_agent_ends(config, tmp_path):
+async def test_exception_in_the_block_during_an_external_stop_propagates(config, tmp_path):
     with pytest.raises(KeyError):  # noqa: PT012
         async with open_agent(config()):
             try:
@@ -216,7 +216,7 @@ async def test_an_agent_can_be_a_task_of_the_hosts_nursery(config, tmp_path):
     assert [type(error) for error in caught.value.exceptions] == [AgentStopped]
 
 
-async def test_an_agent_task_that_cannot_start_says_why(config, tmp_path):
+async def test_run_agent_raises_bad_configuration_when_it_cannot_start(config, tmp_path):
     with pytest.raises(ExceptionGroup) as caught:
         async with trio.open_nursery() as nursery:
             await nursery.start(run_agent, config(api={"socket": str(tmp_path / "no" / "such")}))
@@ -227,7 +227,9 @@ async def test_an_agent_task_that_cannot_start_says_why(config, tmp_path):
 
 
 @pytest.mark.parametrize("requirement", [None, 5, True, b"zone", ["zone"], {"zone": "a"}, 1.5])
-async def test_what_is_no_requirement_is_a_bad_argument_in_every_way_in(config, tmp_path, requirement):
+async def test_requirement_of_a_wrong_type_raises_bad_argument_in_embedded_agent_and_client(
+    config, tmp_path, requirement
+):
     async with open_agent(config()) as agent:
         with Client(str(tmp_path / "one.sock")) as client:
             for way in (agent, client):
@@ -273,7 +275,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("ask", "error"), WRONG)
-async def test_the_same_mistake_is_the_same_error_in_every_way_in(config, tmp_path, ask, error):
+async def test_embedded_agent_and_client_raise_the_same_error_for_the_same_mistake(config, tmp_path, ask, error):
     async with open_agent(config()) as agent:
         with pytest.raises(error) as embedded:
             ask(agent)
@@ -283,7 +285,7 @@ async def test_the_same_mistake_is_the_same_error_in_every_way_in(config, tmp_pa
         assert embedded.value.details == asked.value.details
 
 
-async def test_the_same_question_has_the_same_answer_in_every_way_in(config, tmp_path):
+async def test_embedded_agent_and_client_return_the_same_query_results(config, tmp_path):
     async with open_agent(config()) as agent:
         with Client(str(tmp_path / "one.sock")) as client:
 
@@ -308,7 +310,7 @@ async def test_the_same_question_has_the_same_answer_in_every_way_in(config, tmp
             assert agent.find("zone=a")[0].address == agent.address
 
 
-async def test_a_shown_node_has_the_picture_of_its_view(config, tmp_path):
+async def test_show_result_carries_the_view_revision_for_every_kind_of_client(config, tmp_path):
     path = str(tmp_path / "one.sock")
 
     async def by_asyncio():
@@ -329,13 +331,13 @@ async def test_a_shown_node_has_the_picture_of_its_view(config, tmp_path):
             assert (sent, sent.picture) == (node, node.picture)
 
 
-async def test_a_mistyped_key_is_told_when_nothing_is_found(config):
+async def test_find_warns_about_a_misspelled_label_when_nothing_matches(config):
     async with open_agent(config()) as agent:
         assert any("zone" in warning for warning in agent.find("zoen=a").warnings)
         assert agent.find("zone=a").warnings == ()
 
 
-async def test_an_embedded_agent_takes_the_values_of_placement_too(config):
+async def test_embedded_agent_accepts_the_placement_librarys_objects_as_arguments(config):
     async with open_agent(config()) as agent:
         assert agent.find(parse_requirement("zone=a"), options=Options(strict=True)).matching == 1
         decision = agent.place(Task(), Options(count=2), Policy.agent, seed=4)
@@ -344,7 +346,7 @@ async def test_an_embedded_agent_takes_the_values_of_placement_too(config):
             agent.find(parse_requirement("ram_mb>=5, ram_mb<=4"))
 
 
-async def test_answers_cannot_be_changed(config):
+async def test_query_results_are_immutable(config):
     async with open_agent(config()) as agent:
         found = agent.find("zone=a")
         for value, name in ((found, "nodes"), (found[0], "name"), (agent.place("x"), "ok"), (found[0].vitals, "x")):
@@ -357,7 +359,7 @@ async def test_answers_cannot_be_changed(config):
 # Addresses
 
 
-async def test_addresses_are_text_or_pairs_everywhere(config):
+async def test_join_accepts_addresses_as_text_or_host_port_pairs(config):
     async with open_agent(config()) as one:
         host, port = one.address
         async with open_agent(config("two", seeds=[one.address])) as two:
@@ -372,13 +374,13 @@ async def test_addresses_are_text_or_pairs_everywhere(config):
 
 
 @pytest.mark.parametrize("given", [5, None, [5], [("host",)], [("host", "7931")], ["not an address!"], [("", 1)]])
-async def test_what_is_no_address_is_a_bad_argument(config, given):
+async def test_join_rejects_a_malformed_address_with_bad_argument(config, given):
     async with open_agent(config()) as agent:
         with pytest.raises(BadArgument):
             await agent.join(given)
 
 
-def test_a_configuration_takes_pairs_and_refuses_what_is_none():
+def test_configuration_accepts_host_port_pairs_and_rejects_malformed_pairs():
     chosen = Config.of({"gossip": {"bind": ("127.0.0.1", 0), "seeds": [("10.0.0.7", 7931), "b:1"]}})
     assert chosen.gossip.seeds == (("10.0.0.7", 7931), ("b", 1))
     for wrong in (("127.0.0.1",), ("127.0.0.1", "0"), ("127.0.0.1", 70000), (5, 5)):
@@ -389,7 +391,7 @@ def test_a_configuration_takes_pairs_and_refuses_what_is_none():
 # Other threads
 
 
-async def test_what_changes_the_node_may_be_called_from_any_thread(config):
+async def test_methods_that_change_the_node_work_from_another_thread(config):
     async with open_agent(config()) as agent:
 
         def work():
@@ -405,7 +407,7 @@ async def test_what_changes_the_node_may_be_called_from_any_thread(config):
             await in_thread(lambda: agent.set_labels({"a key": 1}))
 
 
-async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
+async def test_blocking_call_that_targets_another_node_is_refused_in_the_event_loop(config):
     async with open_agent(config("two")) as two, open_agent(config(seeds=(two.address,))) as agent:
         with trio.fail_after(PATIENCE):
             await agent.joined()
@@ -418,7 +420,7 @@ async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
         assert agent.call("weight", {"weight": 50})["weight"] == 50
 
 
-async def test_what_belongs_to_the_loop_is_refused_elsewhere_before_anything_is_done(config):
+async def test_event_loop_only_methods_raise_usage_error_in_another_thread(config):
     async with open_agent(config()) as agent:
         for use in (agent.changes, agent.joined, lambda: agent.join([agent.address])):
             with pytest.raises(UsageError, match="thread"):
@@ -431,7 +433,7 @@ def _driven(result):
         result.send(None)
 
 
-async def test_another_trio_loop_may_ask_and_not_change(config):
+async def test_another_trio_loop_can_query_the_agent_but_not_set_labels(config):
     async with open_agent(config()) as agent:
 
         async def other():
@@ -442,7 +444,7 @@ async def test_another_trio_loop_may_ask_and_not_change(config):
         assert await in_thread(lambda: trio.run(other)) == (1, 1)
 
 
-async def test_many_threads_ask_and_change_at_once(config):
+async def test_concurrent_threads_can_set_labels_and_query_without_errors(config):
     async with open_agent(config()) as agent:
         errors = []
 
@@ -463,7 +465,7 @@ async def test_many_threads_ask_and_change_at_once(config):
         assert errors == []
 
 
-async def test_a_call_that_waits_is_refused_and_says_what_to_await(config):
+async def test_blocking_form_of_a_waiting_call_raises_usage_error_in_the_event_loop(config):
     async with open_agent(config()) as agent:
         for call in ("wait", "join", "leave", "reload", "watch"):
             with pytest.raises(UsageError, match="has to wait"):
@@ -475,7 +477,7 @@ async def test_a_call_that_waits_is_refused_and_says_what_to_await(config):
 
 
 @pytest.mark.parametrize("api", ["none", None, {"socket": "none"}])
-async def test_without_a_socket_two_agents_of_one_configuration_live_beside_each_other(config, tmp_path, api):
+async def test_two_agents_without_an_api_socket_can_share_one_configuration(config, tmp_path, api):
     chosen = Config.of({"gossip": {"bind": "127.0.0.1:0"}, "api": api, "detect": {"enabled": False}})
     assert (chosen.api.socket, chosen.api.http_socket) == ("", "")
     async with open_agent(chosen) as one, open_agent(chosen) as two:
@@ -483,7 +485,7 @@ async def test_without_a_socket_two_agents_of_one_configuration_live_beside_each
         assert one.call("version")["version"]
 
 
-async def test_the_agent_of_the_machine_is_used_when_it_answers(config, tmp_path):
+async def test_open_local_agent_connects_to_a_running_agent_and_otherwise_embeds_its_own(config, tmp_path):
     with AgentThread(config()) as first:
         async with open_local_agent(config()) as second:
             assert isinstance(second, Client)
@@ -495,7 +497,7 @@ async def test_the_agent_of_the_machine_is_used_when_it_answers(config, tmp_path
         assert isinstance(again, EmbeddedAgent)
 
 
-async def test_libraries_in_one_loop_share_the_agent_itself(config):
+async def test_open_local_agent_calls_in_one_event_loop_share_one_embedded_agent(config):
     """Both start at once. Either may enter its block first, because the socket answers before the start has ended."""
     entered, agents = trio.open_memory_channel(2)
 
@@ -514,7 +516,7 @@ async def test_libraries_in_one_loop_share_the_agent_itself(config):
         nursery.cancel_scope.cancel()
 
 
-async def test_what_the_body_raises_is_not_taken_for_a_failed_start(config):
+async def test_socket_in_use_raised_in_the_block_is_not_mistaken_for_a_failed_start(config):
     from shoal.agent.errors import SocketInUse
 
     with pytest.raises(SocketInUse, match="of the body"):
@@ -525,7 +527,7 @@ async def test_what_the_body_raises_is_not_taken_for_a_failed_start(config):
 # Changes
 
 
-async def test_changes_tell_which_labels_a_record_changed(config):
+async def test_change_event_lists_the_label_keys_that_changed(config):
     async with open_agent(config(tier="gold", same=1)) as agent:
         with agent.changes() as changes:
             assert changes.take() is None
@@ -545,7 +547,7 @@ async def test_changes_tell_which_labels_a_record_changed(config):
 # Runtimes
 
 
-async def test_a_runtime_of_the_host_is_found_with_its_handle(config):
+async def test_runtime_published_by_the_embedding_program_is_found_with_its_handle(config):
     async with open_agent(config()) as agent:
         with agent.published("tiny", "1", "tcp://here:1", actors=["Resizer"], slots=2):
             (node,) = await in_thread(lambda: agent.find("runtime(tiny, actor=Resizer)").nodes)

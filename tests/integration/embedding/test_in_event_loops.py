@@ -79,7 +79,7 @@ def for_kinds(*names):
 
 
 @for_kinds("aio.Client", "open_agent")
-async def test_an_async_start_has_the_context_of_its_host_and_may_fail(way, shoal):
+async def test_async_start_function_inherits_context_variables_and_its_failure_is_reported(way, shoal):
     lines = []
 
     async def start(labels, **_):
@@ -117,7 +117,7 @@ async def test_a_supervisor_starts_workers_on_nodes_that_share_a_name(way, shoal
 
 
 @for_kinds("open_agent")
-async def test_a_supervisor_that_cannot_work_is_refused(way, shoal):
+async def test_supervise_rejects_a_blocking_with_or_a_command_without_a_socket(way, shoal):
     with pytest.raises(UsageError, match="would block"), shoal.supervise("echo", count=1, start=dict, cpus=1):
         pass
     with pytest.raises(BadArgument, match="no socket"):
@@ -159,7 +159,7 @@ async def test_held_claims_leave_the_hosts_threads_free(way, shoal):
 
 
 @for_kinds("local, with service")
-async def test_the_lines_of_a_blocking_client_work_beside_the_service(way, shoal):
+async def test_local_agent_client_supports_blocking_style_calls_inside_an_event_loop(way, shoal):
     with shoal.reserve(gpus=1) as held:
         assert not held.lost.wait(0)
     claim = shoal.claim("plain", cpus=1)

@@ -173,13 +173,13 @@ def samples(tmp_path_factory):
     return [*answers, *(value for value in values if isinstance(value, public))]
 
 
-def test_each_public_type_has_a_sample_or_is_no_value(samples):
+def test_each_public_type_has_a_pickle_sample_or_is_listed_as_exempt(samples):
     sampled = set(map(type, samples))
     assert {name for name, kind in public_types().items() if kind not in sampled} == set(NOT_VALUES.split())
 
 
 @each_way
-def test_a_copy_has_the_same_contents(samples, copied):
+def test_pickled_or_deep_copied_value_has_the_same_contents(samples, copied):
     for value in samples:
         expected = contents(value)
         assert contents(copied(value)) == expected, type(value)
@@ -195,7 +195,7 @@ def test_a_copied_view_and_situation_choose_the_same_nodes(samples, copied):
 
 
 @each_way
-def test_a_copied_decision_still_ranks_minor_cards_and_graphics_last(copied):
+def test_copied_decision_still_ranks_small_gpus_and_integrated_graphics_last(copied):
     chip = DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=8192)
     graphics = NodeCapabilities({"cpu_count": 8, "ram_mb": 65536, "gpu_display_only": True}, [chip])
     nodes = [attrs.evolve(node("a"), capabilities=graphics), attrs.evolve(node("b", 2048, 24564), gpus_taken=(1,))]
@@ -206,7 +206,7 @@ def test_a_copied_decision_still_ranks_minor_cards_and_graphics_last(copied):
 
 
 @pytest.mark.parametrize("base", [ShoalError, GossipError, PlacementError])
-def test_a_programs_own_errors_keep_their_slots_and_text(base):
+def test_user_subclasses_of_shoal_errors_keep_their_fields_when_deep_copied(base):
     @attrs.define
     class FullError(base):
         node: str

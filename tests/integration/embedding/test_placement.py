@@ -44,7 +44,7 @@ def ask(config):
     return ask
 
 
-async def test_an_embedded_agent_places_words_and_tasks(config):
+async def test_embedded_agent_places_text_descriptions_and_task_objects(config):
     async with open_agent(config) as agent:
         decision = agent.place("run a 7b model with ollama")
         assert (decision.node.name, decision.is_local, decision.tool) == ("one", True, "ollama")
@@ -76,7 +76,7 @@ async def test_placements_work_from_any_thread(config):
         assert found == ["one"]
 
 
-async def test_an_embedding_program_records_what_it_saw(config):
+async def test_failure_recorded_by_the_embedding_program_blocks_placement_across_a_restart(config):
     task = Task(workload_class="go-build")
     async with open_agent(config) as agent:
         scope = FailureScope(node=agent.token[0], workload_class="go-build")
@@ -88,7 +88,7 @@ async def test_an_embedding_program_records_what_it_saw(config):
         assert agent.place(task).ok
 
 
-async def test_the_client_has_a_method_for_each_call(config, ask):
+async def test_client_placement_and_history_methods_return_the_agents_results(config, ask):
     async with open_agent(config):
         placed = await ask(lambda client: client.place("run a 7b model with ollama", explain="always"))
         assert (placed.node.name, placed.explanation.verdict) == ("one", "fits")
@@ -110,7 +110,7 @@ async def test_the_client_has_a_method_for_each_call(config, ask):
         assert found.explanation.verdict == "infeasible"
 
 
-async def test_the_client_raises_what_the_agent_refuses(config, ask):
+async def test_client_raises_the_matching_exception_for_an_agent_error(config, ask):
     async with open_agent(config):
         for use, error in (
             (lambda client: client.place({"tools": []}), BadArgument),
@@ -121,7 +121,7 @@ async def test_the_client_raises_what_the_agent_refuses(config, ask):
                 await ask(use)
 
 
-async def test_a_cordoned_node_stays_so_over_a_restart_and_says_it(config, ask):
+async def test_cordon_survives_a_restart_and_appears_in_status(config, ask):
     async with open_agent(config) as agent:
         await ask(lambda client: client.cordon())
         assert agent.view.get(agent.token[0]).schedulable is Schedulable.CORDONED
@@ -144,7 +144,7 @@ async def test_the_task_of_a_decision_is_immutable(config, ask):
                 placed.task["description"] = "x"
 
 
-async def test_enums_count_as_their_values(config, ask):
+async def test_enum_arguments_are_treated_as_their_values(config, ask):
     word = enum.Enum("Word", {"KEY": "tier", "TERM": "zone=a", "WHEN": "always", "NODE": "one"}, type=str)
     one = enum.IntEnum("Number", "ONE").ONE
 

@@ -20,7 +20,7 @@ def config(tmp_path):
     )
 
 
-async def test_a_cancelled_block_releases_and_a_cancelled_waiter_leaves_the_line(config):
+async def test_cancellation_releases_a_held_claim_and_dequeues_a_waiting_request(config):
     async with open_agent(config) as agent:
         with trio.CancelScope() as holder:
             async with agent.reserve(gpus=2):
@@ -32,7 +32,7 @@ async def test_a_cancelled_block_releases_and_a_cancelled_waiter_leaves_the_line
         assert await agent.claims() == []
 
 
-async def test_a_model_waits_for_a_gpu_only_if_it_may_wait(config):
+async def test_model_falls_back_to_the_cpu_on_busy_gpus_unless_wait_is_set(config):
     async with open_agent(config) as agent:
         async with agent.reserve(gpus=2):
             async with agent.reserve(model="llama3.1:8b") as claim:

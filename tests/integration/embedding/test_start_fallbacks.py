@@ -27,7 +27,7 @@ def agent():
         ("cpu_count>=99", {"fallbacks": ["rack=b"]}, "b", True),  # for a helper
     ],
 )
-def test_a_fallback_keeps_the_requirement_that_a_start_passes_on(agent, own, options, rack, is_granted):
+def test_fallback_in_a_start_function_cannot_bypass_the_supervisors_requirement(agent, own, options, rack, is_granted):
     def start(publish, node, require, cpus):
         agent.set_labels({"rack": rack})
         try:

@@ -33,7 +33,9 @@ def stray(agent):
 
 
 @pytest.mark.parametrize(("starting_s", "verdict"), [(3600, "unknown"), (0, "infeasible")])
-def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, starting_s, verdict):
+def test_unjoined_agent_adds_a_not_joined_warning_only_to_empty_results(
+    stray, tmp_path, monkeypatch, starting_s, verdict
+):
     monkeypatch.setattr(STARTING, starting_s)
     with Client(str(tmp_path / "stray.sock")) as client, client.replica() as replica:
         for shoal in (stray, client, replica):
@@ -52,7 +54,7 @@ def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, startin
         assert client.call("members", {})["warnings"] == []
 
 
-def test_a_refusal_names_the_cause_and_keeps_its_verdict(stray, monkeypatch):
+def test_refusal_on_an_unjoined_agent_mentions_the_missing_join_and_stays_infeasible(stray, monkeypatch):
     monkeypatch.setattr(STARTING, 3600)
     monkeypatch.setattr("shoal.agent.reserving.coordinator._SETTLE_SECONDS", 0)
     with pytest.raises(NotReserved, match=NOT_JOINED) as refused, stray.reserve(cpus=1, require="zone=seed"):
@@ -65,7 +67,7 @@ def test_a_refusal_names_the_cause_and_keeps_its_verdict(stray, monkeypatch):
         assert claim.warnings == ()
 
 
-def test_errors_about_missing_nodes_name_the_cause(stray, tmp_path):
+def test_unknown_node_and_timeout_errors_on_an_unjoined_agent_have_a_not_joined_hint(stray, tmp_path):
     avoiding = {"avoid": ["seed"]}
     mistakes = [
         (DeadlinePassed, lambda shoal: shoal.wait(2, 0.01)),
@@ -91,7 +93,7 @@ def test_errors_about_missing_nodes_name_the_cause(stray, tmp_path):
     assert caught.value.hint is None
 
 
-def test_the_doubt_ends_with_the_join_and_an_agent_without_seeds_has_none(stray, agent):
+def test_not_joined_warning_is_absent_after_the_join_or_without_seeds(stray, agent):
     with agent("other", cluster="lba") as other:
         assert other.find("zone=none").warnings == ()
         other.join([stray.status()["addr"]])
@@ -123,7 +125,9 @@ def test_a_restarted_agent_without_seeds_warns_only_at_its_start(restarted, monk
     assert restarted.explain("zone=peer").verdict == "infeasible"
 
 
-def test_only_a_remembered_peer_ends_the_warning_of_a_restarted_agent(restarted, agent, tmp_path, monkeypatch):
+def test_not_joined_warning_of_a_restarted_agent_clears_only_when_a_stored_peer_returns(
+    restarted, agent, tmp_path, monkeypatch
+):
     monkeypatch.setattr(STARTING, 3600)
     seeds = [restarted.status()["addr"]]
     with agent("newcomer", seeds=seeds):

@@ -71,24 +71,24 @@ def test_preferences_add_up_and_yield_to_a_spread_over_nodes(agent):
     assert first_starts(agent, 2, options={"prefer": prefer, "spread": {"label": "node.name"}}) == ["n1", "n3"]
 
 
-def test_the_nodes_to_avoid_come_from_both_keywords(agent):
+def test_supervisor_avoids_nodes_from_both_the_avoid_keyword_and_the_options(agent):
     fill(agent, "aabb")
     options = Options(spread=Spread(label="rack"), avoid=("n0",))
     assert first_starts(agent, 2, options=options, avoid="n3") == ["n1", "n2"]
 
 
-def test_a_node_that_is_chosen_by_id_is_asked_for(agent):
+def test_supervisor_can_use_an_only_for_node_that_is_selected_by_id(agent):
     fill(agent, "ab", only_for="rack")
     assert first_starts(agent, 1, node=id_of(1)) == ["n1"]
 
 
-def test_a_chosen_name_that_looks_like_an_id_may_become_ambiguous(agent):
+def test_node_name_that_looks_like_an_id_matches_all_nodes_with_that_name(agent):
     fill(agent, "ab", name="ada1")
     finder = CapacityFinder(agent, {"cpus": 1, "requirement": "node.name=ada1"}, ["ada1"])
     assert len(finder.find_free_nodes(CapacitySearch()).names_by_id) == 2
 
 
-def test_each_value_of_a_label_is_a_domain_of_its_own(agent):
+def test_each_distinct_label_value_is_a_separate_anti_affinity_domain(agent):
     racks = [7, "7", -1, True, "a*", "ab", 'x", y) or (z', "", "ü \\", "not", "1..9"]
     fill(agent, racks)
     finder = finder_for(agent, APART)
@@ -99,7 +99,7 @@ def test_each_value_of_a_label_is_a_domain_of_its_own(agent):
         assert free.names_by_id.keys() == sites.keys() - {node}, free.no_capacity_reason
 
 
-def test_a_spread_works_beyond_the_domains_that_a_requirement_can_name(agent):
+def test_spread_finds_the_empty_rack_among_more_racks_than_a_requirement_can_list(agent):
     last = 3 * MAX_DOMAINS
     fill(agent, range(last + 1))
     finder = finder_for(agent, {**SPREAD, "prefer": [{"requirement": f"rack<{last}"}]})
@@ -111,7 +111,7 @@ def test_a_spread_works_beyond_the_domains_that_a_requirement_can_name(agent):
     )
 
 
-def test_a_node_that_the_agent_has_lost_keeps_its_rack(agent):
+def test_supervisor_remembers_the_rack_of_a_node_that_has_left_the_view(agent):
     fill(agent, "ab")
     sites = finder_for(agent, SPREAD).topology_reader
     sites.refresh_cache({id_of(0), id_of(1)})
@@ -119,7 +119,7 @@ def test_a_node_that_the_agent_has_lost_keeps_its_rack(agent):
     assert sorted(site.spread_domain for site in sites.refresh_cache({id_of(0), id_of(1)}).values()) == ["b", "c"]
 
 
-def test_a_shortage_names_the_rule_and_a_mistyped_label_is_refused(agent):
+def test_no_capacity_reason_names_anti_affinity_and_a_misspelled_spread_label_is_rejected(agent):
     fill(agent, "aa")
     free = finder_for(agent, APART).find_free_nodes(CapacitySearch(taken_domains=frozenset("a")))
     assert free.no_capacity_reason.startswith("--anti-affinity rack needs another rack")
@@ -139,7 +139,7 @@ def test_a_shortage_names_the_rule_and_a_mistyped_label_is_refused(agent):
         (APART, "aab", 2, "2 of 2 workers share rack=a despite --anti-affinity"),
     ],
 )
-def test_a_lost_spread_gets_a_remark(agent, options, racks, workers, remark):
+def test_unevenly_spread_workers_get_a_hint_to_restart(agent, options, racks, workers, remark):
     fill(agent, racks)
     finder = finder_for(agent, options)
     nodes = [id_of(at) for at in range(workers)]

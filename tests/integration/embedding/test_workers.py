@@ -27,11 +27,11 @@ def states(agent):
     return [worker.state for worker in agent.workers("embed")]
 
 
-def test_both_kinds_of_worker_have_the_same_fields():
+def test_worker_and_worker_row_have_the_same_fields():
     assert Worker._fields == workers.WorkerRow._fields
 
 
-async def test_a_stable_order_keeps_the_keys_of_a_worker_that_is_suspect(pair, monkeypatch):
+async def test_stable_order_keeps_routing_keys_on_a_suspect_worker(pair, monkeypatch):
     def owners(shoal, **how):
         return {shoal.workers("embed", key=str(key), **how)[0].state for key in range(40)}
 
@@ -48,7 +48,7 @@ async def test_a_stable_order_keeps_the_keys_of_a_worker_that_is_suspect(pair, m
                 owners(first, stable="yes")
 
 
-async def test_every_way_in_gives_the_same_answer(pair):
+async def test_every_kind_of_client_lists_the_same_workers(pair):
     def by_replica(client):
         with client.replica() as replica:
             return replica.workers("embed", key="user-42")
@@ -88,7 +88,7 @@ async def test_every_way_in_gives_the_same_answer(pair):
     assert supervisor["user"] == getpass.getuser()
 
 
-async def test_a_worker_with_a_claim_starts_serves_drains_and_goes_with_the_claim(pair):
+async def test_worker_goes_from_starting_to_ready_to_draining_and_is_removed_with_its_claim(pair):
     async with pair() as (ask, first, second):
         await ask(lambda client: client.claim("c", node="two", gpus=1))
         with (
@@ -109,7 +109,7 @@ async def test_a_worker_with_a_claim_starts_serves_drains_and_goes_with_the_clai
                 await until(lambda: states(first) == [])
 
 
-async def test_a_bad_name_or_key_is_refused_alike_from_memory_and_over_the_socket(pair):
+async def test_invalid_name_or_key_gets_the_same_error_in_process_and_over_the_socket(pair):
     def refusals(client):
         for wrong in ({"name": "two words"}, {"name": ""}, {"name": 7}, {"key": 42}, {"key": "k" * 5000}):
             with pytest.raises(BadArgument, match=f"argument {next(iter(wrong))}: expected") as error:

@@ -347,7 +347,9 @@ def test_without_clock_boottime_no_suspend_is_detected(monkeypatch):
 # Datagrams
 
 
-async def test_datagrams_come_with_their_source_and_answers_go_there(start, make, node, peer, eventually):
+async def test_datagrams_reach_the_node_with_their_source_and_replies_go_to_that_source(
+    start, make, node, peer, eventually
+):
     node.script["receive"] = lambda data, source: [Send(b"re:" + data, source)]
     await start()
     peer.sock.sendto(b"one", make.address)
@@ -370,7 +372,7 @@ async def test_a_flood_is_drained_in_bounded_bursts_between_timers(start, make, 
     assert len(node.inputs("receive")) > 0
 
 
-async def test_first_packets_are_out_when_the_driver_is_ready(start, peer):
+async def test_initial_packets_are_sent_before_the_driver_reports_ready(start, peer):
     await start(Send(b"first", peer.address))
     assert peer.heard() == [b"first"]
 
@@ -406,7 +408,7 @@ async def test_the_nodes_events_reach_the_observer_in_order(start, observer):
     ]
 
 
-async def test_a_note_is_logged_as_a_warning_with_its_fields(start):
+async def test_note_effect_is_logged_as_a_warning_with_its_fields(start):
     with capture_logs() as logs:
         await start(Note("packet.refused", {"source": "10.0.0.7:7931", "reason": "magic"}))
     assert logs == [
@@ -414,7 +416,7 @@ async def test_a_note_is_logged_as_a_warning_with_its_fields(start):
     ]
 
 
-async def test_the_nodes_of_a_note_are_logged_with_their_names(start):
+async def test_node_ids_in_a_note_effect_are_logged_with_their_names(start):
     driver = await start()
     driver.name_of = {"1a": "yak", "2b": "zebra"}.get
     with capture_logs() as logs:
@@ -486,7 +488,7 @@ async def test_the_effects_of_a_tcp_reply_are_executed(start, node, answering, p
     await eventually(lambda: peer.heard() == [b"thanks"])
 
 
-async def test_requests_of_others_are_served_by_the_node(start, make, node, peer):
+async def test_incoming_tcp_request_gets_the_reply_of_the_gossip_node(start, make, node, peer):
     node.script["serve"] = lambda payload, _source: (b"re:" + payload, [Send(b"news", peer.address)])
     await start()
     async with await trio.open_tcp_stream(*make.address) as stream:
@@ -524,7 +526,7 @@ class Names(trio.abc.HostnameResolver):
         raise NotImplementedError
 
 
-async def test_seeds_are_joined_at_the_start_and_looked_up_when_asked(start, node, eventually):
+async def test_driver_starts_a_join_and_resolves_the_seeds_when_the_node_requests_it(start, node, eventually):
     trio.socket.set_custom_hostname_resolver(Names({"good": "10.0.0.7"}))
     node.script["join"] = [ResolveSeeds()]
     with capture_logs() as logs:
@@ -539,7 +541,7 @@ async def test_without_seeds_the_driver_starts_no_join(start, node):
     assert node.log == [("start",)]
 
 
-async def test_seeds_of_a_later_join_are_kept(start, node, eventually):
+async def test_addresses_from_a_later_join_are_added_to_the_seeds(start, node, eventually):
     driver = await start(seeds=[("127.0.0.1", 1)])
     node.script["join"] = [ResolveSeeds()]
     driver.join([("127.0.0.1", 2), ("127.0.0.1", 1)])
@@ -550,7 +552,7 @@ async def test_seeds_of_a_later_join_are_kept(start, node, eventually):
         assert sorted(found) == [("127.0.0.1", 1), ("127.0.0.1", 2)]
 
 
-async def test_of_very_many_addresses_to_join_the_latest_are_kept_beside_the_seeds(start, node, eventually):
+async def test_only_the_latest_join_addresses_are_kept_in_addition_to_the_configured_seeds(start, node, eventually):
     driver = await start(seeds=[("127.0.0.1", 1)])
     for port in range(2, 1002):
         driver.join([("127.0.0.1", port), ("127.0.0.1", 2)])

@@ -42,7 +42,7 @@ def refused(kind, check):
 
 
 @given(st.sampled_from([call.name for call in api_for(None).calls]), ARGUMENTS)
-def test_any_arguments_are_checked_or_refused(name, arguments):
+def test_arbitrary_arguments_give_a_complete_request_or_a_typed_error(name, arguments):
     call = API.get_call(name)
     error = refused((BadArgument, BadRequirement), lambda: API.request(call, arguments, ADMIN))
     if error is None:
@@ -51,13 +51,13 @@ def test_any_arguments_are_checked_or_refused(name, arguments):
 
 
 @given(VALUES)
-def test_any_name_is_a_call_or_unknown(name):
+def test_arbitrary_call_name_resolves_or_raises_unknown_call_with_a_hint(name):
     error = refused(UnknownCall, lambda: API.get_call(name))
     assert error is None or error.hint
 
 
 @given(VALUES, VALUES, st.sampled_from(sorted(CONTROL_HANDLERS)))
-def test_the_fields_around_a_call_are_checked_too(value, arguments, control):
+def test_arbitrary_id_credit_and_deadline_values_raise_only_bad_argument(value, arguments, control):
     refused(BadArgument, lambda: parse_request_id({"id": value}))
     refused(BadArgument, lambda: split_off_initial_credit({"credit": value}))
     refused(BadArgument, lambda: split_off_initial_credit(arguments))
@@ -67,6 +67,6 @@ def test_the_fields_around_a_call_are_checked_too(value, arguments, control):
 
 
 @given(st.text(max_size=60) | st.text("gpu_nvidiaram mb>=<!,()|[]*\"'0123456789GiB ", max_size=40))
-def test_any_text_is_a_requirement_or_one_typed_error(text):
+def test_arbitrary_text_parses_as_a_requirement_or_raises_bad_requirement(text):
     error = refused(BadRequirement, lambda: parse_requirement_and_selector(text))
     assert error is None or error.details.get("column", 1) in range(1, len(text) + 2)

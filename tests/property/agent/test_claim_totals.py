@@ -128,7 +128,7 @@ class Machine:
 
 
 @pytest.mark.parametrize("gpu_milli", [0, 1])
-async def test_a_claim_takes_no_more_function_calls_beside_hundreds_of_others(tmp_path, gpu_milli):
+async def test_cost_of_a_claim_does_not_grow_with_hundreds_of_existing_claims(tmp_path, gpu_milli):
     state, now = StateDirectory(tmp_path / "state"), [1e9]
     claims = ClaimManager(state, Clock(lambda: now[0], lambda: now[0] - 1e9, lambda: "boot"), Machine())
 

@@ -85,7 +85,7 @@ def here(tmp_path, monkeypatch):
 
 @settings(max_examples=400, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(line=command_lines())
-def test_every_command_line_ends_with_a_known_code_and_says_why(here, capsys, line):
+def test_any_command_line_exits_with_a_documented_code_and_prints_a_message_on_failure(here, capsys, line):
     try:
         code = cli.main(line)
     except SystemExit as end:

@@ -24,19 +24,19 @@ def refused(build):
 
 
 @given(st.dictionaries(st.sampled_from([*SETTINGS, "labels", "other"]), st.dictionaries(st.text(max_size=9), VALUES)))
-def test_any_values_in_code(tables):
+def test_arbitrary_config_dict_is_accepted_or_rejected_with_a_message(tables):
     assert refused(lambda: Config.of(tables)) != ""
 
 
 @given(st.sampled_from(PATHS), VALUES | WORDS)
-def test_any_value_of_a_known_key(path, value):
+def test_arbitrary_value_for_a_setting_is_accepted_or_rejected_with_the_settings_name(path, value):
     section, key = path
     message = refused(lambda: Config.of({section: {key: value}}))
     assert message is None or f"{section}.{key}" in message
 
 
 @given(st.lists(st.tuples(st.sampled_from(PATHS), WORDS | st.text(max_size=10)), max_size=3))
-def test_any_text_of_flags(given_flags):
+def test_arbitrary_flag_text_is_accepted_or_rejected_with_the_flag_name(given_flags):
     flags = {f"{section}.{key}": text for (section, key), text in given_flags}
     message = refused(lambda: load_config(None, environ={}, flags=flags))
     assert message is None or "--" in message
@@ -44,7 +44,7 @@ def test_any_text_of_flags(given_flags):
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.binary(max_size=60) | st.text(max_size=60).map(str.encode))
-def test_any_file(tmp_path, content):
+def test_arbitrary_config_file_is_accepted_or_rejected_with_the_file_name(tmp_path, content):
     file = tmp_path / "shoal.toml"
     file.write_bytes(content)
     message = refused(lambda: load_config(str(file), environ={}))
@@ -53,7 +53,7 @@ def test_any_file(tmp_path, content):
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.sampled_from(PATHS), st.integers(0, 5), st.integers(0, 5))
-def test_a_wrong_value_is_found_on_its_line(tmp_path, path, above, below):
+def test_invalid_value_is_reported_with_its_file_and_line_number(tmp_path, path, above, below):
     section, key = path
     file = tmp_path / "shoal.toml"
     file.write_text("\n" * above + f"[{section}]\n" + "# comment\n" * below + f"{key} = {{}}\n")

@@ -213,7 +213,7 @@ class Watcher:
 
 @settings(max_examples=60)
 @given(STEPS)
-def test_a_replica_ends_equal_to_its_agent(steps):
+def test_replica_converges_to_the_agents_state_after_any_changes(steps):
     async def made():
         return Replica()
 
@@ -222,5 +222,5 @@ def test_a_replica_ends_equal_to_its_agent(steps):
 
 @settings(max_examples=60)
 @given(STEPS)
-def test_a_watcher_ends_equal_to_its_agent(steps):
+def test_watcher_converges_to_the_agents_state_after_any_changes(steps):
     followed(steps, "watch", Watcher(), vitals=True)

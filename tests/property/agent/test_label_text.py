@@ -26,7 +26,7 @@ def found(read, refusal):
 
 
 @given(NUMBERS | QUOTED | WORDS)
-def test_set_and_asked_are_the_same_value(text):
+def test_label_text_parses_to_the_same_value_when_set_and_in_a_requirement(text):
     def asked():
         # The blank separates the operator from a word that begins with an operator's character, such as `:`.
         (term,) = parse_requirement(f"zz_label= {text}").constraints
@@ -37,7 +37,7 @@ def test_set_and_asked_are_the_same_value(text):
 
 
 @given(st.text(max_size=20))
-def test_any_text_is_a_value_or_refused(text):
+def test_arbitrary_text_parses_to_a_label_value_or_raises_label_text_error(text):
     try:
         value = label_from_text(text)
     except LabelTextError:
@@ -46,11 +46,11 @@ def test_any_text_is_a_value_or_refused(text):
 
 
 @pytest.mark.parametrize("text", ["007", "-0", '"a\\"b"', "99999999999999999999999", "-9223372036854775808", "v1", ":"])
-def test_examples(text):
-    test_set_and_asked_are_the_same_value.hypothesis.inner_test(text)
+def test_edge_case_texts_parse_to_the_same_value_when_set_and_in_a_requirement(text):
+    test_label_text_parses_to_the_same_value_when_set_and_in_a_requirement.hypothesis.inner_test(text)
 
 
 @given(st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(max_size=20) | NUMBERS | QUOTED)
-def test_what_is_shown_can_be_typed(value):
+def test_formatted_label_value_parses_back_to_the_same_value(value):
     again = label_from_text(format_label_value(value))
     assert (type(again), again) == (type(value), value)

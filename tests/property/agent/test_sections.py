@@ -103,12 +103,12 @@ payloads = pytest.mark.parametrize("kind", [RecordPayload, SchedulePayload, Engi
 
 
 @given(records | schedules | engines)
-def test_what_was_encoded_comes_back(payload):
+def test_encoded_payload_decodes_to_an_equal_payload(payload):
     assert type(payload).decode(payload.encode()) == payload
 
 
 @given(records | schedules | engines, st.lists(plain, max_size=4))
-def test_what_a_later_version_appends_is_passed_over(payload, more):
+def test_fields_appended_by_a_later_version_are_ignored(payload, more):
     fields = msgpack.unpackb(payload.encode(), strict_map_key=False)
     # A later version appends after the optional fields, which `encode` leaves out when they are empty.
     fields += {RecordPayload: [None, [], ""], SchedulePayload: ["", None, None, None]}.get(type(payload), [])
@@ -116,7 +116,7 @@ def test_what_a_later_version_appends_is_passed_over(payload, more):
 
 
 @given(histories)
-def test_of_a_history_the_section_holds_what_fits_as_it_is(history):
+def test_history_payload_keeps_the_newest_observations_that_fit_its_size_limit(history):
     packed = HistoryPayload(history).encode()
     assert len(packed) <= HISTORY_BYTES
     told = HistoryPayload.decode(packed).history
@@ -127,7 +127,7 @@ def test_of_a_history_the_section_holds_what_fits_as_it_is(history):
 
 
 @given(engines)
-def test_an_engines_section_stays_small(payload):
+def test_engines_payload_stays_within_its_size_limit(payload):
     assert len(payload.encode()) <= ENGINES_BYTES + 32
 
 
@@ -138,19 +138,19 @@ def decoded(kind, data):
 
 @payloads
 @given(data=st.binary(max_size=300))
-def test_any_bytes_give_a_value_or_the_one_error(kind, data):
+def test_arbitrary_bytes_decode_to_a_value_or_raise_payload_error(kind, data):
     decoded(kind, data)
 
 
 @payloads
 @given(value=plain | st.lists(plain, min_size=2, max_size=4))
-def test_any_structure_gives_a_value_or_the_one_error(kind, value):
+def test_arbitrary_msgpack_structure_decodes_to_a_value_or_raises_payload_error(kind, value):
     decoded(kind, msgpack.packb(value))
 
 
 @payloads
 @given(payload=records | engines | histories.map(HistoryPayload), place=st.integers(0, 10_000), bit=st.integers(0, 7))
-def test_a_flipped_bit_gives_a_value_or_the_one_error(kind, payload, place, bit):
+def test_payload_with_a_flipped_bit_decodes_to_a_value_or_raises_payload_error(kind, payload, place, bit):
     data = bytearray(payload.encode())
     data[place % len(data)] ^= 1 << bit
     decoded(kind, bytes(data))
@@ -158,7 +158,7 @@ def test_a_flipped_bit_gives_a_value_or_the_one_error(kind, payload, place, bit)
 
 @payloads
 @pytest.mark.parametrize("opening", [b"\x91", b"\x81\x91", b"\x81\xa0", b"\xc7\x00\xff", b"\xdd\xff\xff\xff\xff"])
-def test_depth_and_claimed_lengths_give_the_one_error(kind, opening):
+def test_deep_nesting_and_huge_length_prefixes_raise_only_payload_error(kind, opening):
     decoded(kind, opening * (16 * 1024 // len(opening)))
 
 
@@ -169,7 +169,7 @@ def test_a_label_source_may_end_before_the_detected_value():
 
 
 @pytest.mark.parametrize("kind", DECODERS)
-def test_a_bug_in_a_decoder_costs_only_that_section(kind, monkeypatch):
+def test_decoder_bug_is_handled_like_a_malformed_payload(kind, monkeypatch):
     decode = DECODERS[kind]
     monkeypatch.setitem(DECODERS, kind, lambda payload: {}["bug"] if payload else decode(payload))
     assert decode_section(kind, b"poison").keys() == decode(b"\xc1").keys()

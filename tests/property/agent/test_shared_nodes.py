@@ -89,7 +89,7 @@ def spoil(value):
 
 
 @given(st.lists(STEPS, min_size=1, max_size=6))
-def test_shared_nodes_equal_plain_ones_and_never_change(steps):
+def test_nodes_decoded_from_compact_rows_equal_plain_nodes_and_are_never_mutated(steps):
     cluster = {node_id: NodeRecord(node_id=node_id) for node_id in IDS}
     answers = []
     for node_id, changes, writer, split in steps:

@@ -291,7 +291,7 @@ def checked(reader, facades):
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32))
-def test_junk_in_every_file_and_call(seed):
+def test_no_probe_crashes_when_every_file_and_call_returns_junk(seed):
     found = checked(JunkReader(seed), junk_facades(seed))
     broken = [str(warning) for warning in found.warnings if ": probe: " in str(warning)]
     assert broken == []
@@ -299,13 +299,13 @@ def test_junk_in_every_file_and_call(seed):
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
-def test_junk_on_very_many_processors(seed):
+def test_no_probe_crashes_on_junk_with_100000_cpus(seed):
     found = checked(JunkReader(seed), attrs.evolve(junk_facades(seed), affinity=lambda: range(10**5)))
     assert [str(warning) for warning in found.warnings if ": probe: " in str(warning)] == []
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_every_file_fails(name):
+def test_detection_returns_warnings_when_every_file_read_fails(name):
     class Failing:
         def read_text(self, path):
             raise OSError(getattr(errno, name), os.strerror(getattr(errno, name)), path)
@@ -372,7 +372,7 @@ def raising(error):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_each_nvml_call_fails_with_each_code(name):
+def test_detection_stays_consistent_when_any_nvml_call_fails_with_any_code(name):
     base = attrs.evolve(Pretend({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades)
     for code in (3, 4, 6, 9, 12, 13, 15, 18, 28, 999):
         found = checked(Pretend({}).reader, attrs.evolve(base, nvml=OneBadCall(name, raising(NvmlFault(code)))))
@@ -381,7 +381,7 @@ def test_each_nvml_call_fails_with_each_code(name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_each_nvml_call_answers_junk(name):
+def test_detection_does_not_raise_when_any_nvml_call_returns_junk(name):
     base = Pretend({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades
     for junk in JUNK:
         checked(Pretend({}).reader, attrs.evolve(base, nvml=OneBadCall(name, lambda junk=junk: junk)))
@@ -391,7 +391,7 @@ def test_each_nvml_call_answers_junk(name):
 
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(CASES), st.integers(0, 2**32))
-def test_cases_with_one_thing_broken(case, seed):
+def test_detection_does_not_raise_when_one_input_of_a_sample_machine_is_corrupted(case, seed):
     chance = random.Random(seed)
     broken = dict(case["input"])
     key = chance.choice(sorted(broken))
@@ -424,7 +424,7 @@ HUGE = [
 @pytest.mark.parametrize(
     "line", ["x" * 99 + "\n", "flags : " + "a " * 50 + "\n", "A='\"" * 20, "0-3,", "\0\n", ": \n", " - \n"]
 )
-def test_huge_files(line):
+def test_detection_finishes_in_time_on_four_megabyte_files(line):
     text = line * (4_000_000 // len(line))
     machine = Pretend(dict.fromkeys(HUGE, text) | {"/sys/devices/system/cpu/online": text})
     checked(machine.reader, machine.facades)

@@ -14,7 +14,7 @@ async def test_status_counts_members_by_state(answer, backend, make_node):
     assert (status["name"], status["isolated"], status["calls"]) == ("n1", True, {"status": 1})
 
 
-async def test_members_are_in_order_and_can_be_chosen_by_state(answer, backend, make_node):
+async def test_members_are_sorted_by_name_and_can_be_filtered_by_state(answer, backend, make_node):
     backend.view = backend.view.replace(make_node(2, state=NodeState.DEAD))
     rows = (await answer("members"))["nodes"]
     assert [row["name"] for row in rows] == ["n1", "n2", "n3"]
@@ -28,7 +28,7 @@ async def test_members_are_in_order_and_can_be_chosen_by_state(answer, backend, 
     assert [row["name"] for row in (await answer("members", states=["dead"]))["nodes"]] == ["n2"]
 
 
-async def test_rows_have_the_same_fields_whatever_is_known(answer, backend, make_node):
+async def test_node_rows_have_the_same_fields_even_when_values_are_unknown(answer, backend, make_node):
     """All rows have the same fields, and unknown values are null. So a script that reads one row can read all."""
     unread = NodeRecord(node_id="e" * 32, name="", error="version 9")
     backend.view = backend.view.replace(NodeRecord(node_id="f" * 32, name="new")).replace(unread)
@@ -41,7 +41,7 @@ async def test_rows_have_the_same_fields_whatever_is_known(answer, backend, make
     assert set(await answer("find")) == set(await answer("find", requirement="nope", explain=True, review=True))
 
 
-async def test_find_suitable_nodes_over_the_socket_answers_the_best_first(answer, backend, make_node):
+async def test_find_over_the_socket_returns_the_best_node_first(answer, backend, make_node):
     backend.view = backend.view.replace(make_node(2, load=350))
     found = await answer("find", requirement="gpu_nvidia, gpu_vram_mb>=8000")
     assert [row["name"] for row in found["nodes"]] == ["n3", "n2"]
@@ -50,7 +50,7 @@ async def test_find_suitable_nodes_over_the_socket_answers_the_best_first(answer
     assert (len(found["nodes"]), found["total"]) == (1, 2)
 
 
-async def test_find_without_a_match_explains_it_on_request(answer, backend, make_node):
+async def test_find_without_a_match_includes_an_explanation_only_on_request(answer, backend, make_node):
     backend.view = (
         backend.view.replace(make_node(4, state=NodeState.DEAD))
         .replace(make_node(5, schedulable=Schedulable.CORDONED))
@@ -71,7 +71,7 @@ async def test_find_without_a_match_explains_it_on_request(answer, backend, make
     assert any("zoone" in hint for hint in told["hints"])
 
 
-async def test_find_reviews_a_requirement_on_request(answer):
+async def test_find_with_review_warns_about_a_questionable_requirement(answer):
     assert (await answer("find", requirement="has(gpu_nvidia)"))["warnings"] == []
     warnings = (await answer("find", requirement="has(gpu_nvidia)", review=True))["warnings"]
     assert "gpu_nvidia" in warnings[0]
@@ -83,13 +83,13 @@ async def test_a_syntax_error_names_its_column(answer):
     assert error["column"] in (24, 25, 26)
 
 
-async def test_a_contradiction_is_refused(answer):
+async def test_find_rejects_a_requirement_that_contradicts_itself(answer):
     error = await answer("find", requirement="ram_mb>=2000, ram_mb<=1000")
     assert error["kind"] == "bad-requirement"
     assert "no node can satisfy" in error["msg"]
 
 
-async def test_show_takes_names_ids_and_beginnings_of_ids(answer, backend, make_node):
+async def test_show_accepts_a_node_name_an_id_or_a_unique_id_prefix(answer, backend, make_node):
     for wanted in ("n2", f"{2:032x}"):
         node = (await answer("show", node=wanted))["node"]
         assert (node["name"], node["schedulable"], node["devices"]) == ("n2", "yes", [])
@@ -104,7 +104,7 @@ async def test_show_prefers_the_alive_node_among_equal_names(answer, backend, ma
     assert (await answer("show", node="n2"))["node"]["state"] == "alive"
 
 
-async def test_labels_are_set_all_or_none_listed_and_unset(answer, backend):
+async def test_labels_are_set_atomically_and_can_be_listed_and_unset(answer, backend):
     assert (await answer("labels_set", labels={"rack": 7, "ssd": True}))["labels"] == {"rack": 7, "ssd": True}
     assert (await answer("labels_set", labels={"good": 1, "bad key": 1}))["kind"] == "bad-argument"
     assert (await answer("labels_list"))["labels"] == {"rack": 7, "ssd": True}
@@ -112,19 +112,19 @@ async def test_labels_are_set_all_or_none_listed_and_unset(answer, backend):
     assert backend.operator_labels == {"rack": 7}
 
 
-async def test_only_gone_nodes_can_be_forgotten(answer, backend, make_node):
+async def test_forget_removes_a_node_that_has_left_the_cluster(answer, backend, make_node):
     backend.view = backend.view.replace(make_node(3, state=NodeState.LEFT))
     assert (await answer("forget", node="n3"))["name"] == "n3"
     assert len(backend.view) == 2
 
 
-async def test_a_join_that_nobody_answers_is_an_error(answer, backend):
+async def test_join_fails_with_try_again_when_no_address_responds(answer, backend):
     backend.gate.set()
     error = await answer("join", addresses=["10.0.0.1"])
     assert (error["kind"], error["msg"]) == ("try-again", "10.0.0.1:7931 did not answer")
 
 
-async def test_a_join_through_a_name_that_is_none_says_so(answer, backend, monkeypatch):
+async def test_join_reports_a_host_name_that_does_not_resolve(answer, backend, monkeypatch):
     async def unknown(*_arguments, **_options):
         raise OSError("Name or service not known")
 
@@ -137,7 +137,7 @@ async def test_a_join_through_a_name_that_is_none_says_so(answer, backend, monke
     assert error["hint"] == "correct the name, or the DNS settings"
 
 
-async def test_a_name_service_that_hangs_does_not_hold_the_answer_up(answer, backend, monkeypatch, autojump_clock):
+async def test_hanging_dns_lookup_does_not_delay_the_join_error(answer, backend, monkeypatch, autojump_clock):
     async def hangs(*_arguments, **_options):
         await trio.sleep_forever()
 
@@ -148,7 +148,7 @@ async def test_a_name_service_that_hangs_does_not_hold_the_answer_up(answer, bac
     assert trio.current_time() - begun < 2
 
 
-async def test_wait_notices_new_vitals_when_the_requirement_has_their_age(backend, nursery, autojump_clock):
+async def test_wait_on_node_age_returns_when_a_fresh_measurement_arrives(backend, nursery, autojump_clock):
     async def measure():
         await trio.sleep(10)
         backend.change(attrs.evolve(backend.view.get(backend.node_id), vitals_at=backend.time), "vitals")

@@ -27,7 +27,7 @@ def sealed(backend):
     return backend.keys
 
 
-async def test_keys_are_listed_by_id_with_the_names_of_those_that_lack_them(answer, sealed):
+async def test_keys_list_shows_each_key_id_with_the_nodes_that_lack_the_key(answer, sealed):
     listed = await answer("keys_list")
     key = {
         "id": key_id(OLD), "in_use": True, "have": 1, "using": 1, "lacking": ["n2"], "gone_lacking": ["n3"],
@@ -39,7 +39,7 @@ async def test_keys_are_listed_by_id_with_the_names_of_those_that_lack_them(answ
     }  # fmt: skip
 
 
-async def test_a_key_is_installed_used_and_removed(answer, sealed):
+async def test_keys_use_and_keys_remove_need_force_while_a_node_lacks_the_new_key(answer, sealed):
     assert await answer("keys_install", key=key_text(NEW)) == {"id": key_id(NEW), "stored": False}
     assert (await answer("keys_use", id=key_id(NEW)))["kind"] == "refused"
     assert await answer("keys_use", id=key_id(NEW), force=True) == {"id": key_id(NEW)}
@@ -53,7 +53,7 @@ async def test_a_key_is_installed_used_and_removed(answer, sealed):
     assert sealed.ring.keys == (NEW,)
 
 
-async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_call_returns(answer, sealed):
+async def test_keys_install_applies_a_pending_rotation_that_the_new_key_verifies_before_returning(answer, sealed):
     cluster = Cluster()
     newest = b"\x03" * 32
     cluster.add(2, NEW).rotate(key_text(newest), None)  # only NEW proves this node's document
@@ -67,40 +67,40 @@ async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_
     assert newest in sealed.ring.keys
 
 
-async def test_a_rotation_begins_and_is_resumed(answer, sealed):
+async def test_keys_rotate_without_a_key_resumes_the_rotation_in_progress(answer, sealed):
     assert (await answer("keys_rotate"))["kind"] == "refused"
     assert (await answer("keys_rotate", key=key_text(NEW)))["target"] == key_id(NEW)
     assert (await answer("keys_rotate"))["target"] == key_id(NEW)
     assert (await answer("keys_list"))["target"] == key_id(NEW)
 
 
-async def test_a_rotation_to_the_only_key_says_where_it_leads_and_is_over(answer, sealed):
+async def test_rotation_to_the_key_already_in_use_finishes_at_once(answer, sealed):
     assert (await answer("keys_rotate", key=key_text(OLD)))["target"] == key_id(OLD)
     assert (await answer("keys_list"))["target"] is None
     assert (await answer("keys_rotate"))["kind"] == "refused"
 
 
 @pytest.mark.parametrize("key", ["opensesame", "opensesame" * 100, 7, ["opensesame"]])
-async def test_no_answer_repeats_what_was_given_for_a_key(answer, sealed, key):
+async def test_error_for_an_invalid_key_does_not_echo_the_key(answer, sealed, key):
     for call in ("keys_install", "keys_rotate"):
         error = await answer(call, key=key)
         assert error["kind"] in {"refused", "bad-argument"}
         assert "sesame" not in str(error)
 
 
-async def test_without_keys_every_call_says_what_to_do(answer):
+async def test_key_calls_are_refused_on_an_agent_without_an_encryption_key(answer):
     for call, args in (("keys_list", {}), ("keys_install", {"key": "x"}), ("keys_use", {"id": "x"})):
         error = await answer(call, **args)
         assert (error["kind"], error["msg"]) == ("refused", "this agent has no encryption key")
 
 
-async def test_keys_are_for_admins(serving):
+async def test_every_key_call_requires_admin_permission(serving):
     levels = {name: serving.call(name).level for name in serving.names if name.startswith("keys_")}
     assert set(levels.values()) == {Level.ADMIN}
     assert len(levels) == 6
 
 
-async def test_the_doctor_answers_findings(answer, backend):
+async def test_doctor_call_returns_a_warning_for_an_unencrypted_cluster(answer, backend):
     facts = DoctorFacts(
         name="n1",
         version="1.0",

@@ -38,7 +38,7 @@ def test_a_join_without_permission_is_logged_without_the_secret(backend, secret)
 
 
 @pytest.mark.parametrize("token", [TOKEN, LONG_TOKEN])
-async def test_a_token_as_an_address_to_join_leads_to_init(answer, token):
+async def test_join_with_a_token_as_the_address_suggests_init_join(answer, token):
     assert "shoal init --join" in (await answer("join", addresses=[token]))["msg"]
 
 

@@ -30,7 +30,7 @@ def shoal(serving, socket_path, capsys):
     return shoal
 
 
-async def test_a_reload_answers_what_is_different(connect, backend):
+async def test_reload_returns_the_added_removed_and_changed_labels(connect, backend):
     backend.gate.set()
     backend.reloaded, backend.detection_warnings = CHANGES, ["cpu: /sys: EACCES"]
     async with connect() as wire:
@@ -52,7 +52,7 @@ async def test_a_slow_reload_does_not_stop_other_calls(connect, backend):
         assert (await wire.receive())["id"] == 1
 
 
-async def test_the_command_shows_each_change_on_a_line(shoal, backend):
+async def test_reload_command_prints_one_line_for_each_change(shoal, backend):
     backend.gate.set()
     backend.reloaded, backend.detection_warnings = CHANGES, ["cpu: /sys: EACCES"]
     code, out, err = await shoal("reload")
@@ -65,7 +65,7 @@ async def test_the_command_shows_each_change_on_a_line(shoal, backend):
     assert json.loads((await shoal("reload", "-o", "json"))[1])["changed"] == {"rack": [7, "7"]}
 
 
-async def test_the_command_says_when_nothing_changed(shoal, backend):
+async def test_reload_command_reports_when_nothing_changed(shoal, backend):
     backend.gate.set()
     assert await shoal("reload") == (0, "no label changed\n", "")
 

@@ -10,7 +10,7 @@ def ray():
     return {"runtime": "ray", "instance": "1", "handle": "10.0.0.7:6379", "actors": ["Resizer"], "slots": 4}
 
 
-async def test_a_runtime_is_published_for_as_long_as_its_connection(connect, backend, ray):
+async def test_published_runtime_is_withdrawn_when_its_connection_closes(connect, backend, ray):
     async with connect() as wire:
         await wire.send({"id": 77, "call": "publish_runtime", "args": ray})
         said = await wire.receive()
@@ -31,7 +31,7 @@ async def test_a_runtime_is_published_for_as_long_as_its_connection(connect, bac
         {"labels": {"x": 1.5}}, {"labels": {str(n): 1 for n in range(40)}}, {"roles": "worker"}, {"port": 1},
     ],
 )  # fmt: skip
-async def test_what_is_wrong_is_named(connect, ray, wrong):
+async def test_publish_runtime_error_names_the_invalid_argument(connect, ray, wrong):
     async with connect() as wire:
         error = (await wire.ask("publish_runtime", {**ray, **wrong}))["err"]
         (name,) = wrong

@@ -6,7 +6,7 @@ from shoal.agent.cluster import subscriptions
 from shoal.placement import NodeState
 
 
-async def test_a_snapshot_and_then_every_change(connect, backend, make_node):
+async def test_watch_sends_a_snapshot_followed_by_each_change(connect, backend, make_node):
     async with connect() as wire:
         await wire.send({"id": 7, "call": "watch", "args": {"labels": False}})
         snapshot = await wire.receive()
@@ -29,7 +29,7 @@ async def test_a_change_during_the_snapshot_is_not_lost(connect, backend, make_n
         assert [event["ok"].get("event") for event in events if event["id"] == 7] == ["snapshot", "snapshot", "failed"]
 
 
-async def test_vitals_come_only_when_asked_for(connect, backend, make_node):
+async def test_watch_sends_load_updates_only_when_vitals_are_requested(connect, backend, make_node):
     async with connect() as wire:
         await wire.send({"id": 1, "call": "watch"}, {"id": 2, "call": "watch", "args": {"vitals": True}})
         await wire.receive()
@@ -41,7 +41,9 @@ async def test_vitals_come_only_when_asked_for(connect, backend, make_node):
         assert [event["ok"]["event"] for event in got if event["id"] == 2] == ["record", "vitals"]
 
 
-async def test_without_credit_nothing_is_sent_and_a_slow_reader_gets_one_resync(connect, backend, make_node, serving):
+async def test_watcher_that_runs_out_of_credit_gets_one_resync_instead_of_the_backlog(
+    connect, backend, make_node, serving
+):
     async with connect() as wire:
         await wire.send({"id": 7, "call": "watch", "args": {"credit": 2}})
         await wire.receive()
@@ -63,7 +65,7 @@ async def test_without_credit_nothing_is_sent_and_a_slow_reader_gets_one_resync(
         assert serving.counters["resync"] == 1
 
 
-async def test_a_reader_that_takes_nothing_gets_a_resync_when_it_reads_again(connect, backend, make_node):
+async def test_watcher_that_stops_reading_gets_a_resync_when_it_reads_again(connect, backend, make_node):
     backend.view = backend.view.of([make_node(number) for number in range(250)], here=backend.node_id)
     async with connect() as wire:
         await wire.send({"id": 7, "call": "watch"})
@@ -78,7 +80,7 @@ async def test_a_reader_that_takes_nothing_gets_a_resync_when_it_reads_again(con
         assert events.count("replaced") < 10_000
 
 
-async def test_wait_ends_when_enough_nodes_are_alive(connect, backend, make_node):
+async def test_wait_returns_when_enough_nodes_are_alive(connect, backend, make_node):
     async with connect() as wire:
         assert (await wire.ask("wait", {"members": 3}))["ok"] == {"alive": 3, "known": 3}
         await wire.send({"id": 9, "call": "wait", "args": {"members": 2, "requirement": "gpu_vram_mb>=20GB"}})

@@ -32,7 +32,7 @@ async def test_pipelined_requests_are_answered_in_order(transport, http_client):
 
 
 @pytest.mark.parametrize("transport", ["unix", "tcp"])
-async def test_a_client_that_closes_its_side_still_gets_its_answers(transport, http_client, backend, make_node):
+async def test_client_that_half_closes_still_gets_its_responses(transport, http_client, backend, make_node):
     backend.view = backend.view.of([make_node(n) for n in range(600)], here=backend.node_id)
     async with http_client(transport) as client:
         await client.raw(b"GET /v1/members HTTP/1.1\r\nHost: localhost\r\n\r\n" + GET)
@@ -40,7 +40,7 @@ async def test_a_client_that_closes_its_side_still_gets_its_answers(transport, h
         assert statuses(await client.rest()) == [200, 200]
 
 
-async def test_a_client_that_closes_its_side_gets_the_answer_of_a_command(http_client, backend):
+async def test_client_that_half_closes_gets_the_response_to_a_command(http_client, backend):
     async with http_client() as client:
         body = b'{"addresses": ["10.0.0.1", "10.0.0.2"]}'
         await client.raw(b"POST /v1/join HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
@@ -50,7 +50,7 @@ async def test_a_client_that_closes_its_side_gets_the_answer_of_a_command(http_c
         assert statuses(await client.rest()) == [200]
 
 
-async def test_a_client_that_is_gone_does_not_keep_a_command(http_client, http_api, autojump_clock):
+async def test_waiting_request_is_cancelled_after_its_client_disconnects(http_client, http_api, autojump_clock):
     async with http_client() as client:
         await client.send("GET", "/v1/wait?members=99")
         await trio.testing.wait_all_tasks_blocked()
@@ -59,7 +59,7 @@ async def test_a_client_that_is_gone_does_not_keep_a_command(http_client, http_a
     assert len(http_api.agent.subscriptions) == 0
 
 
-async def test_a_connection_is_kept_and_ends_when_it_is_idle(http_client, autojump_clock):
+async def test_keep_alive_connection_is_closed_after_the_idle_timeout(http_client, autojump_clock):
     async with http_client("tcp") as client:
         for _ in range(3):
             assert (await client.ask("GET", "/v1/version"))[0] == 200
@@ -78,7 +78,7 @@ BEGUN = {
 
 
 @pytest.mark.parametrize("begun", BEGUN, ids=["head", "body"])
-async def test_a_request_that_never_ends_is_ended(begun, http_client, http_api, autojump_clock):
+async def test_incomplete_request_gets_408_after_the_timeout(begun, http_client, http_api, autojump_clock):
     limit = BEGUN[begun]
     async with http_client("tcp") as client:
         await client.raw(begun)
@@ -118,7 +118,7 @@ async def test_slow_single_bytes_do_not_extend_the_time_limit(http_client, autoj
     ],
     ids=range(7),
 )
-async def test_what_is_no_request_is_answered_and_ends_the_connection(data, status, http_client):
+async def test_malformed_or_oversized_request_gets_an_error_and_the_connection_is_closed(data, status, http_client):
     async with http_client() as client:
         # More data than the server reads. The client must still get the answer before the connection is closed.
         await client.raw(data + GET * 50)
@@ -129,7 +129,7 @@ async def test_what_is_no_request_is_answered_and_ends_the_connection(data, stat
         assert json.loads(body)["kind"] == "bad-frame"
 
 
-async def test_names_of_other_sites_are_refused_on_the_port(http_client):
+async def test_foreign_host_or_origin_header_is_refused_over_tcp(http_client):
     async with http_client("tcp") as client:
         for host in ("evil.example", "evil.example:7932", "localhost.evil.example", "0.0.0.0"):
             client.host = host
@@ -225,7 +225,9 @@ async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client,
     assert steps.longest < 0.02
 
 
-async def test_half_a_request_is_free_at_the_end_also_after_a_failed_command(http_client, monkeypatch, eventually):
+async def test_partial_request_buffer_is_freed_on_disconnect_even_after_a_failed_request(
+    http_client, monkeypatch, eventually
+):
     """The traceback of the failure refers to the connection until the next garbage collection."""
     exchanges, make = weakref.WeakSet(), connection.HttpServerCodec
 

@@ -42,7 +42,7 @@ def busy_node(node, number):
     )
 
 
-async def test_1000_nodes_are_drawn_filtered_and_asked_sparingly(http_api, backend, make_node, tmp_path):
+async def test_status_page_renders_and_filters_1000_nodes_with_few_requests(http_api, backend, make_node, tmp_path):
     nodes = [busy_node(make_node(number), number) for number in range(2, 1001)]
     backend.view = View.of([make_node(1, gpu=False), *nodes], here=backend.node_id)
     backend.other_answers = {"node_id": "", "reserved_mb": 0, "claims": [], "gpus": []}

@@ -11,7 +11,7 @@ from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeState, NodeVitals, Schedulable
 
 
-async def test_members_is_a_table_of_all_nodes(shoal, backend, make_node):
+async def test_members_prints_a_table_of_all_nodes(shoal, backend, make_node):
     backend.view = backend.view.replace(attrs.evolve(make_node(2), schedulable=Schedulable.DRAINING))
     code, out, err = await shoal("members")
     lines = [line.split() for line in out.splitlines()]
@@ -31,18 +31,18 @@ async def test_members_is_a_table_of_all_nodes(shoal, backend, make_node):
         ("name", lambda out: out == "n1\nn2\nn3\n"),
     ],
 )
-async def test_members_in_every_form(shoal, form, check):
+async def test_members_lists_the_nodes_in_every_output_format(shoal, form, check):
     code, out, _ = await shoal("members", "-o", form)
     assert code == 0
     assert check(out)
 
 
-async def test_members_of_a_state(shoal, backend, make_node):
+async def test_members_state_flag_lists_only_nodes_in_that_state(shoal, backend, make_node):
     backend.view = backend.view.replace(make_node(2, state=NodeState.DEAD))
     assert (await shoal("members", "--state", "dead", "-o", "name"))[1] == "n2\n"
 
 
-async def test_find_shows_the_best_first(shoal, backend, make_node):
+async def test_find_prints_the_best_node_first(shoal, backend, make_node):
     backend.view = backend.view.replace(make_node(2, load=300))
     assert await shoal("find", "gpu_nvidia, gpu_vram_mb>=8000", "-o", "name") == (0, "n3\nn2\n", "")
     assert (await shoal("find", "gpu_nvidia", "--limit", "1", "-o", "name"))[1] == "n3\n"
@@ -53,7 +53,7 @@ async def test_find_shows_the_best_first(shoal, backend, make_node):
     assert (await shoal("find", "-o", "name"))[0] == 0
 
 
-async def test_find_without_a_match_ends_with_3_and_says_why(shoal):
+async def test_find_without_a_match_exits_with_3_and_prints_the_reason(shoal):
     code, out, err = await shoal("find", "gpu_vram_mb>=80GB, zoone=a")
     assert (code, out) == (3, "")
     assert err.startswith("shoal: no node fits, and no known node ever can")
@@ -64,7 +64,7 @@ async def test_find_without_a_match_ends_with_3_and_says_why(shoal):
     assert (code, json.loads(out)["nodes"], json.loads(out)["explanation"]["verdict"]) == (3, [], "infeasible")
 
 
-async def test_a_node_that_knows_no_other_says_so(shoal, backend):
+async def test_find_without_a_match_on_a_lone_node_suggests_shoal_doctor(shoal, backend):
     """A node that did not know any other once said that no known node fits, and advised to add one."""
     for node_id in [record.node_id for record in backend.view.records if record.node_id != backend.view.here]:
         backend.view = backend.view.remove(node_id)
@@ -86,7 +86,7 @@ async def test_a_syntax_error_points_at_its_column(shoal):
     assert (await shoal("wait", "--members", "1", "--matching", "a>>b"))[0] == 2
 
 
-async def test_a_selector_of_kubernetes_is_taken_as_it_is(shoal):
+async def test_selector_flag_accepts_kubernetes_syntax_and_rejects_requirement_syntax(shoal):
     assert (await shoal("find", "--selector", "gpu_nvidia=true,!spot", "-o", "name"))[1].split() != []
     code, _, err = await shoal("find", "--selector", "gpu_nvidia, gpu_vram_mb>=8000")
     assert code == 2
@@ -103,7 +103,7 @@ async def test_a_long_requirement_is_cut_around_the_error(shoal):
     assert lines[1][lines[2].index("^") :].startswith(">>")
 
 
-async def test_show_is_everything_about_one_node(shoal, backend, make_node):
+async def test_show_prints_one_nodes_details_and_suggests_a_name_for_a_typo(shoal, backend, make_node):
     code, out, _ = await shoal("show", "n3")
     assert code == 0
     assert ["gpu_vram_mb", "24564"] in [line.split() for line in out.splitlines()]
@@ -117,7 +117,7 @@ async def test_show_is_everything_about_one_node(shoal, backend, make_node):
     assert "did you mean 001?" in (await shoal("show", "000"))[2]
 
 
-async def test_a_requirement_in_the_place_of_a_node_is_told(shoal):
+async def test_requirement_given_as_a_node_name_gets_an_explanatory_error(shoal):
     for words in (("show", "ram_mb>=4G"), ("explain", "n2", "arch=amd64"), ("cordon", "arch!=amd64")):
         code, _, err = await shoal(*words)
         assert (code, "a requirement, not a node" in err) == (3, True), words
@@ -131,7 +131,7 @@ async def test_text_from_other_machines_cannot_control_the_terminal(shoal, backe
         assert "\x07" not in out
 
 
-async def test_status_in_every_form(shoal, backend):
+async def test_status_prints_the_agents_state_in_every_output_format(shoal, backend):
     backend.view = backend.view.with_isolated(isolated=True)
     out = (await shoal("status"))[1]
     assert ["members", "3", "alive"] in [line.split() for line in out.splitlines()]
@@ -142,7 +142,7 @@ async def test_status_in_every_form(shoal, backend):
     assert "hears no other node" in (await shoal("members"))[2]
 
 
-async def test_labels_are_typed_by_their_look(shoal, backend):
+async def test_labels_set_infers_the_value_type_from_the_text(shoal, backend):
     assert await shoal("labels", "set", "rack=7", "ssd=true", "zone=us east", 'code="7"') == (0, "", "")
     assert backend.operator_labels == {"rack": 7, "ssd": True, "zone": "us east", "code": "7"}
     out = (await shoal("labels"))[1]
@@ -171,7 +171,7 @@ async def test_labels_are_typed_by_their_look(shoal, backend):
     assert backend.operator_labels["a"] == "1,b=2"
 
 
-async def test_what_was_done_is_told_as_json_too(shoal, backend, make_node):
+async def test_action_commands_print_their_result_as_json_on_request(shoal, backend, make_node):
     backend.gate.set()
     backend.view = backend.view.replace(make_node(3, state=NodeState.DEAD))
     for arguments, told in (
@@ -186,7 +186,7 @@ async def test_what_was_done_is_told_as_json_too(shoal, backend, make_node):
         assert told.items() <= json.loads(out).items()
 
 
-async def test_join_forget_and_leave(shoal, backend, make_node):
+async def test_join_forget_and_leave_return_the_expected_output_and_exit_codes(shoal, backend, make_node):
     backend.gate.set()
     assert (await shoal("join", "10.0.0.1", "10.0.0.2"))[:2] == (4, "1 of 2 addresses answered\n")
     assert (await shoal("join", "10.0.0.1"))[0] == 75
@@ -197,7 +197,7 @@ async def test_join_forget_and_leave(shoal, backend, make_node):
     assert backend.log[-2:] == ["leave", "stop"]
 
 
-async def test_wait(shoal):
+async def test_wait_prints_the_node_count_or_exits_with_75_on_timeout(shoal):
     assert (await shoal("wait", "--members", "3"))[:2] == (0, "3 alive\n")
     code, _, err = await shoal("wait", "--members", "9", "--timeout", "0.05")
     assert code == 75
@@ -241,7 +241,7 @@ async def test_watch_prints_changes_as_they_come(shoal, backend, make_node, monk
     assert (table[0], table[2]) == (5, "shoal: enough\n")
 
 
-async def test_watch_says_what_became_different(shoal, backend, make_node, monkeypatch):
+async def test_watch_prints_the_old_and_new_values_of_each_change(shoal, backend, make_node, monkeypatch):
     def enough():
         raise Refused("enough")
 
@@ -293,7 +293,7 @@ async def test_watch_says_what_became_different(shoal, backend, make_node, monke
     ]
 
 
-async def test_status_tells_of_joining_and_seeds(shoal, backend, monkeypatch):
+async def test_status_shows_whether_the_agent_has_joined_and_its_seed_count(shoal, backend, monkeypatch):
     async def row(form="table", **facts):
         monkeypatch.setattr(backend, "status", lambda: {"name": "n1", **facts})
         rows = dict(line.split(maxsplit=1) for line in (await shoal("status", "-o", form))[1].splitlines())

@@ -30,7 +30,7 @@ def words(text):
 # place
 
 
-async def test_a_placement_is_read_at_a_glance(shoal, cluster, make_node):
+async def test_place_prints_the_chosen_node_the_inferred_needs_and_the_runner_up(shoal, cluster, make_node):
     cluster.view = cluster.view.replace(labelled(make_node(3, load=900), tool_git=True, tool_ollama=True))
     code, out, err = await shoal("place", "--tool", "git", "--prefer", "ollama", "run a 7b model with ollama")
     assert (code, err) == (0, "")
@@ -54,13 +54,13 @@ async def test_a_placement_is_read_at_a_glance(shoal, cluster, make_node):
         ("name", lambda out: out == "n1\n"),
     ],
 )
-async def test_a_placement_in_every_form(shoal, cluster, form, check):
+async def test_place_prints_its_result_in_every_output_format(shoal, cluster, form, check):
     code, out, _ = await shoal("place", "ollama run it", "--prefer-local", "5", "-o", form)
     assert code == 0
     assert check(out)
 
 
-async def test_a_tool_that_is_never_detected_gets_its_label_as_advice(shoal, cluster):
+async def test_missing_undetectable_tool_gets_a_hint_to_set_its_label(shoal, cluster):
     code, _, err = await shoal("place", "--tool", "blender", "--tool", "helm")
     assert code == 3
     assert (
@@ -69,7 +69,7 @@ async def test_a_tool_that_is_never_detected_gets_its_label_as_advice(shoal, clu
 
 
 @pytest.mark.parametrize("without_gpus", [2, 7, 30])
-async def test_nearest_begins_with_the_node_whose_gpu_is_busy(shoal, backend, make_node, without_gpus):
+async def test_near_miss_list_starts_with_the_node_whose_gpu_is_only_busy(shoal, backend, make_node, without_gpus):
     record = NodeCapabilities({"cpu_count": 4}, [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=8000)])
     busy = attrs.evolve(make_node(99), capabilities=record, usage=Usage(gpus=(GpuUsage(0, 0, 1000, 8000),)))
     others = [make_node(number, gpu=False) for number in range(1, without_gpus + 1)]
@@ -81,7 +81,7 @@ async def test_nearest_begins_with_the_node_whose_gpu_is_busy(shoal, backend, ma
     assert (names[0], names[-1]) == ("n1", "n99"), "programs get the nodes by shortfall, and then by name"
 
 
-async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
+async def test_failed_place_prints_a_remedy_for_each_node_that_nearly_fits(shoal, cluster):
     code, out, err = await shoal("place", "--tool", "git", "run a 7b model with ollama", "--avoid", "n1")
     assert (code, out) == (3, "")
     assert err.startswith('shoal: no node fits now, but some may fit later (see "nearest")\n')
@@ -101,7 +101,7 @@ async def test_waiting_is_advised_only_for_a_node_that_can_ever_fit(shoal, clust
     assert ("wait until" in advice["n2"], "wait until" in advice["n4"]) == (True, False)
 
 
-async def test_a_model_and_a_demand_by_flags(shoal, cluster, tmp_path):
+async def test_place_computes_the_demand_from_the_model_context_and_cpus_flags(shoal, cluster, tmp_path):
     (tmp_path / "config.json").write_text('{"num_hidden_layers": 8, "num_attention_heads": 8, "hidden_size": 1024}')
     code, out, _ = await shoal("place", "--model", str(tmp_path), "--context", "8k", "--cpus", "1", "-o", "json")
     need = json.loads(out)["need"]
@@ -113,18 +113,18 @@ async def test_a_model_and_a_demand_by_flags(shoal, cluster, tmp_path):
 
 
 @pytest.mark.parametrize(("flags", "is_demand"), [((), True), (("--rank", "banded"), False), (("x",), False)])
-async def test_memory_alone_is_a_demand(shoal, cluster, flags, is_demand):
+async def test_memory_flag_without_a_task_is_treated_as_a_resource_demand(shoal, cluster, flags, is_demand):
     task = json.loads((await shoal("place", "--memory", "2GiB", *flags, "-o", "json"))[1])["task"]
     assert (task["memory_request_mb"], "demand" in task) == (2048, is_demand)
 
 
-async def test_explain_takes_words_only_if_they_are_understood(shoal, cluster):
+async def test_explain_accepts_a_task_description_only_if_it_is_recognized(shoal, cluster):
     code, out, _ = await shoal("explain", "run a 7b model", "n2")
     assert (code, "needs 5GiB (7B at Q4_K_M, 4k context" in out) == (6, True)
     assert (await shoal("explain", "water the plants"))[0] == 2
 
 
-async def test_a_placement_that_never_fits_says_so(shoal, cluster):
+async def test_place_reports_that_no_known_node_can_ever_fit(shoal, cluster):
     code, _, err = await shoal("place", "x", "--memory", "500GiB", "--require", "gpu_nvdia")
     assert code == 2, "the key is mistyped, so waiting does not help"
     assert "no known node ever can: relax the request, or add a node" in err
@@ -135,14 +135,14 @@ async def test_a_placement_that_never_fits_says_so(shoal, cluster):
     assert (await shoal("place", "x", "--memory", "500GiB", "-o", "name"))[:2] == (3, "")
 
 
-async def test_a_set_that_cannot_be_made_says_why(shoal, cluster):
+async def test_place_explains_why_anti_affinity_prevents_a_group(shoal, cluster):
     code, _, err = await shoal("place", "--require", "zone=b", "x", "--count", "2", "--anti-affinity", "zone")
     assert code == 3
     assert err.startswith("shoal: 2 nodes fit, but no group of 2 can be formed (no two with the same zone)\n")
     assert "nodes that fit by zone\n  b  2" in err
 
 
-async def test_a_set_of_nodes_is_a_table(shoal, cluster):
+async def test_place_with_count_prints_one_row_for_each_chosen_node(shoal, cluster):
     code, out, _ = await shoal("place", "x", "--count", "2", "--spread", "zone")
     assert code == 0
     assert [line[0] for line in words(out)[1:3]].count("n1") == 1
@@ -150,7 +150,7 @@ async def test_a_set_of_nodes_is_a_table(shoal, cluster):
     assert sorted(out.split()) == ["n1", "n2", "n3"]
 
 
-async def test_a_placement_is_explained_on_request_and_one_node_in_particular(shoal, cluster):
+async def test_place_explain_prints_the_ranking_and_why_not_explains_one_node(shoal, cluster):
     code, out, _ = await shoal("place", "ollama run it", "--explain")
     assert code == 0
     for title in ("nodes that fit, best first", "why the first is best", "excluded by", "nearest", "reasons by node"):
@@ -161,14 +161,14 @@ async def test_a_placement_is_explained_on_request_and_one_node_in_particular(sh
     assert (await shoal("place", "x", "--why-not", "n33"))[0] == 3
 
 
-async def test_a_node_where_a_requirement_belongs_is_told_as_one(shoal, cluster):
+async def test_node_name_given_as_a_requirement_gets_a_node_name_hint(shoal, cluster):
     code, _, err = await shoal("find", "n2")
     assert code == 2
     assert "no known node has n2; did you mean node.name=n2?" in err
     assert (await shoal("find", "node.name=n2", "-o", "name"))[:2] == (0, "n2\n")
 
 
-async def test_a_fallback_that_was_taken_is_told(shoal, cluster):
+async def test_used_fallback_is_reported_on_standard_error(shoal, cluster):
     code, out, err = await shoal("find", "zone=c", "--fallback", "zone=d", "--fallback", "zone=a", "-o", "name")
     assert (code, out) == (0, "n1\n")
     assert err == "no node satisfies the requirement: fallback 2 (zone=a) was used\n"
@@ -194,13 +194,13 @@ async def test_a_dead_node_that_would_fit_is_named(shoal, cluster, make_node):
         ("--tool=", "task.required_tools[0]"),
     ],
 )
-async def test_an_empty_name_is_refused_where_it_stands(shoal, cluster, option, place):
+async def test_empty_option_value_is_rejected_with_the_argument_path(shoal, cluster, option, place):
     code, out, err = await shoal("place", "x", "--count", "2", option)
     assert (code, out) == (2, "")
     assert err.startswith(f"shoal: argument {place}: expected a ")
 
 
-async def test_errors_point_into_the_text_that_was_given(shoal, cluster):
+async def test_syntax_error_in_an_option_is_marked_with_a_caret(shoal, cluster):
     for arguments in (("--require", "zone>>1"), ("--prefer", "zone>>1"), ("--fallback", "zone>>1")):
         code, _, err = await shoal("place", "x", *arguments)
         lines = err.splitlines()
@@ -220,7 +220,7 @@ async def test_warnings_go_to_standard_error(shoal, cluster):
 
 @pytest.mark.parametrize("option", ["--require=!zoone=a", "--prefer=zoone=a", "--fallback=zoone=a"])
 @pytest.mark.parametrize("command", [("place", "x"), ("find",)])
-async def test_a_likely_slip_is_told_though_something_fits(shoal, cluster, command, option):
+async def test_misspelled_label_gets_a_warning_even_when_a_node_fits(shoal, cluster, command, option):
     option = option.replace("!zoone=a", "!zoone")
     arguments = [option.partition("=")[2]] if command == ("find",) and "--require" in option else [option]
     code, out, err = await shoal(*command, *arguments, "-o", "name")
@@ -237,14 +237,14 @@ async def test_a_likely_slip_is_told_though_something_fits(shoal, cluster, comma
         ("xyzzyxyzzy", "no known node has xyzzyxyzzy"),
     ],
 )
-async def test_a_mistyped_backend_gets_the_nearest(shoal, cluster, wish, warning):
+async def test_misspelled_backend_gets_a_did_you_mean_warning(shoal, cluster, wish, warning):
     code, _, err = await shoal("place", "x", f"--prefer={wish}", "-o", "name")
     assert (code, err) == (0, f"warning: {warning}\n")
     code, _, err = await shoal("place", "x", f"--prefer={wish}", "--require=xyzzy")
     assert (code, f"hint: {warning}\n" in err) == (3, True)
 
 
-async def test_a_node_to_avoid_that_is_not_there_ends_the_command(shoal, cluster):
+async def test_unknown_node_in_avoid_exits_with_3(shoal, cluster):
     for command in ("place", "find", "explain"):
         arguments = ["x"] if command == "place" else [""]
         code, out, err = await shoal(command, *arguments, "--avoid", "n11")
@@ -252,7 +252,7 @@ async def test_a_node_to_avoid_that_is_not_there_ends_the_command(shoal, cluster
         assert "no node is called 'n11'" in err
 
 
-async def test_a_slip_that_leaves_nothing_is_told_once(shoal, cluster):
+async def test_typo_that_excludes_all_nodes_is_reported_only_once(shoal, cluster):
     for command in ("place", "find"):
         code, _, err = await shoal(command, "x" if command == "place" else "", "--placed", "n11", "--spread", "zoone")
         assert code == 3
@@ -263,7 +263,7 @@ async def test_a_slip_that_leaves_nothing_is_told_once(shoal, cluster):
 # explain
 
 
-async def test_explain_says_all_about_a_requirement(shoal, cluster, make_node):
+async def test_explain_prints_the_fitting_nodes_and_why_each_other_node_is_excluded(shoal, cluster, make_node):
     cluster.view = cluster.view.replace(attrs.evolve(make_node(4), schedulable=Schedulable.CORDONED))
     code, out, err = await shoal("explain", "zone=b")
     assert (code, err) == (0, "")
@@ -299,7 +299,7 @@ async def test_names_of_other_nodes_cannot_control_the_terminal(shoal, cluster, 
 # Schedule and history
 
 
-async def test_cordon_drain_and_uncordon(shoal, backend):
+async def test_cordon_drain_and_uncordon_print_the_nodes_new_state(shoal, backend):
     assert await shoal("cordon") == (0, "n1 is cordoned: it gets no new work\n", "")
     assert await shoal("cordon", "n1") == (0, "n1 is cordoned: it gets no new work, as before\n", "")
     assert (await shoal("drain"))[1].startswith("n1 is draining")
@@ -334,7 +334,7 @@ async def test_a_claim_takes_a_number_of_gpus_or_named_ones(shoal):
     assert await shoal("claim", "--gpu", "0", "--gpus", "2") == (2, "", "shoal: give --gpus or --gpu, not both\n")
 
 
-async def test_a_drain_says_why_and_for_how_long(shoal, backend, make_node):
+async def test_drain_reason_and_deadline_appear_in_members_show_and_explain(shoal, backend, make_node):
     out = (await shoal("drain", "--reason", "kernel update", "--deadline", "150m"))[1]
     assert out == "n1 is draining: it gets no new work, and running work should end, 2h left\n"
     assert backend.schedule.current.reason == "kernel update"
@@ -353,7 +353,7 @@ async def test_a_drain_says_why_and_for_how_long(shoal, backend, make_node):
     assert "draining for 5 min, to be empty 1 min ago: kernel update" in out
 
 
-async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
+async def test_observe_fail_and_override_update_the_history_and_placement(shoal, cluster):
     task = ("run a 7b model with ollama", "--tool", "git")
     code, out, _ = await shoal("observe", "n1", *task, "--took", "90s", "--peak-ram", "6GiB")
     assert (code, out) == (0, "n1, local-llm-inference (ollama): 1 run, 90 s each, up to 6.0G of memory\n")
@@ -385,13 +385,13 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
         assert (await shoal(*arguments))[0] == 2
 
 
-async def test_json_of_what_was_recorded(shoal, cluster):
+async def test_observe_fail_and_override_print_their_result_as_json(shoal, cluster):
     assert json.loads((await shoal("observe", "n1", "x", "-o", "json"))[1])["observation"]["samples"] == 1
     assert json.loads((await shoal("fail", "n1", "timeout", "-o", "json"))[1])["failure"]["count"] == 1
     assert len(json.loads((await shoal("override", "n1", "-o", "json"))[1])["lifted"]) == 1
 
 
-async def test_show_tells_what_engines_hold(shoal, backend, make_node):
+async def test_show_prints_the_models_loaded_in_inference_engines(shoal, backend, make_node):
     engines = Engines(ollama_running=True, models=(ResidentModel(name="qwen", engine="ollama", expires_at=1090.0),))
     backend.view = backend.view.replace(attrs.evolve(make_node(2), engines=engines))
     out = (await shoal("show", "n2"))[1]

@@ -130,7 +130,7 @@ async def test_members_changes_and_events_are_shown_in_80_columns(on_terminal, b
 
 
 @pytest.mark.parametrize(("end", "code"), [(b"\x03", 130), (b"q", 0), (b"\x04", 0)])
-async def test_each_end_leaves_the_terminal_clean(on_terminal, end, code):
+async def test_quitting_with_q_ctrl_c_or_ctrl_d_restores_the_terminal(on_terminal, end, code):
     def test(terminal):
         terminal.until(terminal.shows("3 alive"))
         terminal.press(end)
@@ -140,7 +140,7 @@ async def test_each_end_leaves_the_terminal_clean(on_terminal, end, code):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-async def test_signals_leave_the_terminal_clean(on_terminal, number):
+async def test_exit_on_a_signal_restores_the_terminal(on_terminal, number):
     def test(terminal):
         terminal.until(terminal.shows("3 alive"))
         terminal.process.send_signal(number)
@@ -149,7 +149,7 @@ async def test_signals_leave_the_terminal_clean(on_terminal, number):
     await on_terminal(test)
 
 
-async def test_a_new_size_is_taken_at_once(on_terminal):
+async def test_top_redraws_when_the_terminal_is_resized(on_terminal):
     def test(terminal):
         terminal.until(terminal.shows("3 alive"))
         terminal.resize(60, 12)
@@ -164,7 +164,7 @@ async def test_a_new_size_is_taken_at_once(on_terminal):
     await on_terminal(test)
 
 
-async def test_sort_and_filter(on_terminal):
+async def test_keys_reverse_the_sort_order_and_edit_the_filter(on_terminal):
     def rows(terminal):
         return [line.split()[0] for line in terminal.picture if re.match("n[123] ", line)]
 
@@ -184,7 +184,7 @@ async def test_sort_and_filter(on_terminal):
     await on_terminal(test, "--sort", "name", "--filter", "node.state=alive")
 
 
-async def test_it_can_be_sorted_by_each_column_that_it_shows(on_terminal):
+async def test_top_accepts_the_cpu_column_as_a_sort_key(on_terminal):
     def test(terminal):
         terminal.until(terminal.shows("by cpu"))
         terminal.press(b"q")
@@ -193,7 +193,7 @@ async def test_it_can_be_sorted_by_each_column_that_it_shows(on_terminal):
     await on_terminal(test, "--sort=-cpu")
 
 
-async def test_ctrl_z_gives_the_terminal_back_and_takes_it_again(on_terminal):
+async def test_ctrl_z_restores_the_terminal_and_top_redraws_on_resume(on_terminal):
     """The kernel does not stop the leader of a session, so the process continues at once here."""
 
     def test(terminal):
@@ -206,7 +206,7 @@ async def test_ctrl_z_gives_the_terminal_back_and_takes_it_again(on_terminal):
     await on_terminal(test)
 
 
-async def test_where_there_is_no_terminal_it_says_so(serving, socket_path):
+async def test_top_without_a_usable_terminal_exits_with_2_and_an_explanation(serving, socket_path):
     def run(streams, term):
         command = [sys.executable, "-m", "shoal.agent.cli", "--socket", socket_path, "top"]
         environment = {**os.environ, "TERM": term}
