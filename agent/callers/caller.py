@@ -56,7 +56,8 @@ class Caller:
     pid: int = 0
     """The id of the process that connected, or 0 if it is unknown."""
     attempt: str = ""
-    """The id of one attempt to get a claim from another node. See `ForwardedAttempts` in `node.claims.attempts`."""
+    """The id of one attempt to get a claim from another node. See `ForwardedRequestTracker` in `node.claims.attempts`.
+    """
     user: str = ""
     """For a call forwarded from another node, the user name that the forwarding agent reported."""
     is_placed: bool = False

@@ -18,7 +18,7 @@ from ...gossip.values.effects import ChangeKind
 from ...placement.nodes.node_record import NodeRecord
 from ..log import Log
 from ..node.sections import CONFIGURED, UNKNOWN_USER, LabelSource
-from .subscriptions import changed_labels
+from .subscriptions import changed_label_keys
 
 log: Log = Log("shoal.cluster")
 
@@ -42,7 +42,7 @@ class RateLimitedLog:
         self._windows: dict[str, tuple[float, int, int]] = {}
         self._line_was_suppressed = trio.Event()
 
-    def admit_line(self, event: str) -> bool:
+    def count_line_and_check_limit(self, event: str) -> bool:
         """Returns True if the rate limit allows another log line for this event.
 
         The line is counted either way, as written or as suppressed.
@@ -60,11 +60,11 @@ class RateLimitedLog:
         return False
 
     def info(self, event: str, **fields: object) -> None:
-        if self.admit_line(event):
+        if self.count_line_and_check_limit(event):
             log.info(event, **fields)
 
     def warning(self, event: str, **fields: object) -> None:
-        if self.admit_line(event):
+        if self.count_line_and_check_limit(event):
             log.warning(event, **fields)
 
     def log_suppressed_counts(self) -> None:
@@ -147,9 +147,12 @@ class ClusterLog:
             "node.bad_name", node=node_id, name=name, hint="the node is shown by its id; correct its node.name"
         )
 
-    def log_name_conflict(self, record: NodeRecord, other: NodeRecord) -> None:
+    def log_name_conflict(self, record: NodeRecord, other_record: NodeRecord) -> None:
         self._log.warning(
-            "node.name_conflict", **_node_log_fields(record), other=other.node_id, other_address=other.addr
+            "node.name_conflict",
+            **_node_log_fields(record),
+            other=other_record.node_id,
+            other_address=other_record.addr,
         )
 
     def log_forgotten_node(self, node_id: str, last_record: NodeRecord | None) -> None:
@@ -171,7 +174,7 @@ class ClusterLog:
 
         `label_sources` says who set each operator-defined label, including labels that have just been removed.
         """
-        changed_keys = changed_labels(previous, record)
+        changed_keys = changed_label_keys(previous, record)
         # Compare a new or restarted node with an empty record. Its scheduling state and reachability are unknown until
         # it publishes them again, and that must not be logged as a change.
         if previous is None or previous.generation != record.generation:

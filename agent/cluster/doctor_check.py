@@ -32,5 +32,5 @@ def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple
     return lambda find_problems: (name, ok_text, find_problems)
 
 
-def format_names(names: Sequence[str]) -> str:
+def format_truncated_names(names: Sequence[str]) -> str:
     return join_truncated(names[:MAX_NAMES_SHOWN], len(names))

@@ -91,7 +91,7 @@ class NodeObserver:
         self._roster.on_new_identity(identity.node_id)
 
 
-def unreachable_reason(node: Node) -> str:
+def explain_why_node_is_unreachable(node: Node) -> str:
     """Returns a message that explains why other nodes cannot reach this node, or "" if they can.
 
     The message appears in the agent's status, in `shoal doctor` and in the service manager.

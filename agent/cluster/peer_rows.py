@@ -48,12 +48,12 @@ class PeerRow:
     """This agent's own address when it last saw the peer alive. The peer will look for this agent at that address."""
 
     @property
-    def is_missed(self) -> bool:
+    def is_missing(self) -> bool:
         """True if the machine disappeared without leaving the cluster, and is still expected back."""
         return bool(self.address and self.wait_s) and self.state not in {PeerState.ALIVE, PeerState.LEFT}
 
 
-def age_absent_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
+def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
     """Returns the stored data of a peer that is no longer a member, with its state advanced to the time `now`.
 
     The peer is expected back for `wait_s` seconds from the time `since`. After that, `wait_s` becomes 0.

@@ -23,9 +23,9 @@ class PeersFileWriter:
 
     def __init__(self, state: StateDirectory) -> None:
         self._state = state
-        self.stored: list[object] = load_peers_file(state)
+        self.stored_content: list[object] = load_peers_file(state)
         """The content of `peers.json` as last read from or written to disk."""
-        self.wanted: list[object] = self.stored
+        self.desired_content: list[object] = self.stored_content
         """The content that `peers.json` should have. Never modify the list in place, because another thread reads it.
         """
 
@@ -34,8 +34,8 @@ class PeersFileWriter:
 
         If the file is up to date, the change writes nothing and so needs no thread.
         """
-        content = self.wanted
-        if content == self.stored:
+        content = self.desired_content
+        if content == self.stored_content:
             return PlannedChange(apply=lambda: None)
         return PlannedChange(store=lambda: self._write(content), apply=lambda: None)
 
@@ -45,4 +45,4 @@ class PeersFileWriter:
         except StateUnusable as error:
             log.warning("state.not_stored", error=error.message)
         else:
-            self.stored = content
+            self.stored_content = content

@@ -79,7 +79,7 @@ class NodeEvent:
     services: frozenset[str] = frozenset()
 
 
-def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
+def changed_label_keys(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
     """Returns the sorted keys of the labels that differ between two records of a node.
 
     Returns () if the labels of either record are unknown.
@@ -93,14 +93,14 @@ def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, .
     return tuple(sorted(keys))
 
 
-def changed_runtimes(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
+def changed_runtime_names(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
     """Returns `name/instance` for each worker or runtime that a node has published, changed or withdrawn."""
     old, new = () if before is None else before.runtimes, after.runtimes
     changed = () if old is new else set(old) ^ set(new)
     return tuple(sorted({f"{runtime.name}/{runtime.instance}" for runtime in changed}))
 
 
-def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
+def changed_service_names(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
     """Returns the names of the services whose entries differ between two records of a node.
 
     The entries are the node's workers and supervisors, and the workers that the node's proxies currently avoid.
@@ -133,7 +133,7 @@ class Subscription:
         self._queue: OrderedDict[object, NodeEvent] = OrderedDict()
         # The latest event with load measurements from each node. These events are delivered after all other events.
         # They need no size limit, because each node has only one entry.
-        self._vitals: OrderedDict[str, NodeEvent] = OrderedDict()
+        self._vitals_by_node: OrderedDict[str, NodeEvent] = OrderedDict()
         self._has_lost_events = False
         self._ready = trio.Event()
 
@@ -144,7 +144,7 @@ class Subscription:
     def __exit__(self, *_exception: object) -> None:
         self._source.discard(self)
 
-    def begin_watch(self, token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
+    def begin_watch(self, resume_token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
         """Starts receiving events, in a way that lets the client resume after a lost connection.
 
         Returns the kind of the first message to send to the client:
@@ -155,12 +155,12 @@ class Subscription:
 
         Pass the current load measurements of all nodes as `vitals`, because past measurements are not kept.
         """
-        missed_events = self._source.events_since(token)
-        self._source.start_backlog()
+        missed_events = self._source.events_since(resume_token)
+        self._source.start_keeping_recent_events()
         self._source.add(self)
         self._last_read_revision = self._source.revision
         if missed_events is None:
-            return "resync" if token else "snapshot"
+            return "resync" if resume_token else "snapshot"
         for event in chain(missed_events, vitals if self.vitals else ()):
             self.enqueue_if_wanted(event)
         return "resumed"
@@ -180,10 +180,10 @@ class Subscription:
         If the queue is full, drops all queued events and records the loss.
         """
         if event.kind == VITALS:
-            self._vitals[event.node_id] = event
+            self._vitals_by_node[event.node_id] = event
             return
         # Drop the node's queued load measurements, because this event carries newer data about the node.
-        self._vitals.pop(event.node_id, None)
+        self._vitals_by_node.pop(event.node_id, None)
         # Events with the same queue key are merged. The revision is unique, so using it as the key prevents merging.
         queue_key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
         replaced_event = self._queue.pop(queue_key, None)
@@ -192,7 +192,7 @@ class Subscription:
             event = attrs.evolve(event, keys=tuple(sorted({*replaced_event.keys, *event.keys})))
         if len(self._queue) >= self._limit:
             self._queue.clear()
-            self._vitals.clear()
+            self._vitals_by_node.clear()
             self._has_lost_events = True
         else:
             self._queue[queue_key] = event
@@ -200,7 +200,7 @@ class Subscription:
     @property
     def has_pending_events(self) -> bool:
         """True if an event, or a notice that events were lost, is waiting to be read."""
-        return self._has_lost_events or bool(self._queue) or bool(self._vitals)
+        return self._has_lost_events or bool(self._queue) or bool(self._vitals_by_node)
 
     def pop_event(self) -> NodeEvent | EventsLost | None:
         """Removes and returns the next queued event, or None if the queue is empty.
@@ -215,10 +215,10 @@ class Subscription:
             event = self._queue.popitem(last=False)[1]
             self._last_read_revision = event.revision
             return event
-        if self._vitals:
+        if self._vitals_by_node:
             # Give a load measurement event the revision of the last event that was read. Measurements are delivered
             # last, so their own revision may be old, and a client that resumed from it would receive events twice.
-            return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._last_read_revision)
+            return attrs.evolve(self._vitals_by_node.popitem(last=False)[1], revision=self._last_read_revision)
         return None
 
     async def next_change(self) -> NodeEvent | EventsLost:
@@ -262,7 +262,7 @@ class Subscriptions:
             self.revision += 1
 
     @property
-    def needs_events(self) -> bool:
+    def must_publish_events(self) -> bool:
         """True if events must be published, because there is a subscriber or a client may resume watching later."""
         return bool(self._subscriptions) or self._backlog is not None
 
@@ -280,7 +280,7 @@ class Subscriptions:
     ) -> Subscription:
         return Subscription(self, vitals=vitals, limit=limit, service=service)
 
-    def start_backlog(self) -> None:
+    def start_keeping_recent_events(self) -> None:
         """Starts to keep the latest events, so that clients can resume watching after a lost connection."""
         if self._backlog is None:
             self._backlog = deque(maxlen=MAX_BACKLOG_EVENTS)

@@ -49,7 +49,7 @@ def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertain
     return ViewUncertainty.UNJOINED
 
 
-def empty_listing_warnings(seconds_without_join: float | None, rows: Sized) -> list[str]:
+def warnings_if_empty_before_join(seconds_without_join: float | None, rows: Sized) -> list[str]:
     """Returns a list with one warning if `rows` is empty and the agent has not joined its cluster; otherwise []."""
     if seconds_without_join is None or len(rows):
         return []

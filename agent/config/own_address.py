@@ -30,7 +30,7 @@ IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 # Linux limits interface names to 15 characters. A letter is required, so a misspelt IPv4 address does not match.
 _INTERFACE_NAME_PATTERN = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
-_PORT = re.compile(r"[0-9]{1,5}")
+_PORT_PATTERN = re.compile(r"[0-9]{1,5}")
 _LOOPBACK_INTERFACES = ("lo", "lo0")
 _EXPECTED_FORMS_MESSAGE = (
     "expected an IP address, an interface such as eth0, or a network such as 10.0.0.0/8, with or without a port"
@@ -94,7 +94,7 @@ def parse_bind_setting(value: object) -> AddressSetting:
     """
     if isinstance(value, str):
         value = _resolve_localhost(value)
-        if value.startswith(":") and _PORT.fullmatch(value[1:]):
+        if value.startswith(":") and _PORT_PATTERN.fullmatch(value[1:]):
             value = f"0.0.0.0{value}"  # noqa: S104 the configuration asks for all addresses
         elif (rule := _parse_interface_or_network(value, lowest_port=0)) is not None:
             return attrs.evolve(rule, port=GOSSIP_PORT if rule.port is None else rule.port)
@@ -118,12 +118,12 @@ def parse_advertise_setting(value: object) -> AddressSetting | None:
     return host, port if split_host_port(value)[1] else 0
 
 
-def host_text(setting: AddressSetting) -> str:
+def format_setting_host(setting: AddressSetting) -> str:
     """Returns the IP address, interface name or network of an address setting as text, without the port."""
     return setting.interface or str(setting.network) if isinstance(setting, OwnAddress) else setting[0]
 
 
-def ip_version(setting: AddressSetting | None) -> int:
+def ip_version_of_setting(setting: AddressSetting | None) -> int:
     """Returns the IP version of an address setting: 4, 6, or 0 if either is possible (None, an interface, or `::`)."""
     if isinstance(setting, OwnAddress):
         return 0 if setting.network is None else setting.network.version
@@ -181,7 +181,7 @@ def _require_ipv6_brackets(text: str) -> None:
     Without this check, the port in `fd00::1:7931` would silently be parsed as the last group of the address.
     """
     host, _, port = text.rpartition(":")
-    if host.count(":") < 2 or text.startswith("[") or not _PORT.fullmatch(port):
+    if host.count(":") < 2 or text.startswith("[") or not _PORT_PATTERN.fullmatch(port):
         return
     if _is_ip_address(host) and (int(port) in (GOSSIP_PORT, HTTP_PORT) or not _is_ip_address(text)):
         raise InvalidAddress(f"expected brackets around an IPv6 address with a port: [{host}]:{port}, got {text!r}")

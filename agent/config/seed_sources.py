@@ -21,7 +21,7 @@ _SRV_PREFIX, _FILE_PREFIX = "srv:", "file:"
 # digits, hyphens and underscores.
 _DNS_LABEL_PATTERN = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _SRV_NAME_PATTERN = re.compile(rf"_{_DNS_LABEL_PATTERN}\._(udp|tcp)(\.{_DNS_LABEL_PATTERN})+\.?", re.IGNORECASE)
-_NAME_CHARACTERS = 253
+_MAX_DNS_NAME_CHARACTERS = 253
 
 
 @attrs.frozen
@@ -86,7 +86,7 @@ def format_seed(seed: Seed) -> str:
 
 
 def _check_srv_name(name: str) -> str:
-    if len(name) <= _NAME_CHARACTERS and _SRV_NAME_PATTERN.fullmatch(name):
+    if len(name) <= _MAX_DNS_NAME_CHARACTERS and _SRV_NAME_PATTERN.fullmatch(name):
         return name
     raise InvalidAddress(
         f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV_PREFIX + name!r}"

@@ -103,14 +103,14 @@ def find_config_files(path: str | None) -> list[Path]:
         raise _unreadable_file_error(config_path, error) from error
 
 
-def misnamed_file_warnings(path: str | None) -> Iterator[str]:
+def find_misnamed_file_warnings(path: str | None) -> Iterator[str]:
     """Yields a warning for each file in `conf.d` that looks like configuration but lacks the `.toml` extension."""
     for file in sorted(Path(path or DEFAULT_DIRECTORY, "conf.d").glob("*")):
         if file.suffix != ".toml" and _MISNAMED_FILE_PATTERN.fullmatch(file.name):
             yield f"{file} is not read, because its name does not end in .toml"
 
 
-def world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
+def find_world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
     """Yields a warning for each world-writable file. Group-writable files get no warning.
 
     Whoever can edit the configuration decides who may use the agent and which programs it runs. Such a file results,
@@ -207,7 +207,7 @@ class KeyLineNumbers:
     """An index from each key in a TOML file to its line number, for error messages."""
 
     def __init__(self, content: str) -> None:
-        self._first: dict[tuple[str, ...], int] = {}
+        self._first_line_by_key: dict[tuple[str, ...], int] = {}
         section: tuple[str, ...] = ()
         for number, line in enumerate(content.split("\n"), 1):
             if header := _TABLE_HEADER_PATTERN.fullmatch(line):
@@ -216,8 +216,8 @@ class KeyLineNumbers:
                 path = (*section, *_split_dotted_key(assignment[1]))
             else:
                 continue
-            while path and path not in self._first:
-                self._first[path] = number
+            while path and path not in self._first_line_by_key:
+                self._first_line_by_key[path] = number
                 path = path[:-1]
 
     def line_number(self, keys: tuple[str, ...]) -> int:
@@ -226,9 +226,9 @@ class KeyLineNumbers:
         A key that has no line of its own, as in an inline table, gets the line of the enclosing table. A table without
         a header line gets the line of its first entry.
         """
-        while keys and keys not in self._first:
+        while keys and keys not in self._first_line_by_key:
             keys = keys[:-1]
-        return self._first.get(keys, 0)
+        return self._first_line_by_key.get(keys, 0)
 
 
 def _split_dotted_key(dotted: str) -> tuple[str, ...]:

@@ -23,7 +23,7 @@ from ...capabilities.values.label_text import BOOL_WORDS, without_quotes
 from ...capabilities.values.labels import check_label_key, is_node_key, lookup_label
 from ...capabilities.values.values import BARE_MB, CapValue, check_key
 from ...gossip.values.address import address_text
-from .node_name import MAX_NAME_CHARACTERS, is_node_id, is_valid_name
+from .node_name import MAX_NAME_CHARACTERS, is_node_id, is_valid_node_or_cluster_name
 from .seed_sources import parse_seed
 
 # Only root may listen on a lower port.
@@ -117,7 +117,7 @@ def subset_validator(*allowed_words: str) -> Callable[[Any], tuple[str, ...]]:
 
 
 def check_name(value: object) -> str:
-    if isinstance(value, str) and is_valid_name(value):
+    if isinstance(value, str) and is_valid_node_or_cluster_name(value):
         return value
     if isinstance(value, str) and len(value) > MAX_NAME_CHARACTERS:
         raise ValueRefused("", f"a name of at most {MAX_NAME_CHARACTERS} characters, got {len(value)}", value)

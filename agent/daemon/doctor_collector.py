@@ -25,10 +25,10 @@ from .. import __version__
 from ..cluster.doctor import REFUSAL_WINDOW_SECONDS
 from ..cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket, describe_gpu_faults
 from ..cluster.known_peers import MISSED_GRACE_SECONDS
-from ..cluster.node_observer import unreachable_reason
+from ..cluster.node_observer import explain_why_node_is_unreachable
 from ..cluster.roster import Roster
 from ..config.config import Config
-from ..config.own_address import host_text, is_non_loopback
+from ..config.own_address import format_setting_host, is_non_loopback
 from ..config.seed_sources import format_seed
 from ..net.advertise import suggest_bind_setting
 from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_peers, wait_for_missing_sections
@@ -131,12 +131,12 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
         loopback=not is_non_loopback(bound),
         no_address_reason=parts.address_watcher.no_address_reason,
-        bind=host_text(gossip.bind),
+        bind=format_setting_host(gossip.bind),
         bind_location=_describe_bind_setting_origin(config),
         suggested_bind=suggest_bind_setting(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
-        unreachable=unreachable_reason(node),
+        unreachable=explain_why_node_is_unreachable(node),
         joined=node.joined,
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
@@ -166,7 +166,9 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         has_slow_driver="gpu_driver_slow" in parts.own_record.detected_labels,
         empty_mig_cards=parts.own_record.empty_mig_cards,
         minor_card_remark=parts.doctor_note_on_small_gpus,
-        gpu_owners=tuple(sorted(map(parts.roster.name_of, filter(None, parts.offered_machine.other_owners.values())))),
+        gpu_owners=tuple(
+            sorted(map(parts.roster.get_node_name, filter(None, parts.offered_machine.other_owners.values())))
+        ),
         gpus_of_other_clusters=tuple(parts.offered_machine.shared_with_other_clusters()),
         detect_warnings=parts.own_record.warnings,
         usable_cpus=inventory_of(parts.own_record.record).usable_milli / 1000,
@@ -190,19 +192,21 @@ def _describe_refused_key_updates(parts: AgentParts) -> tuple[str, ...]:
         return ()
     member_ids = {member.node_id for member in parts.node.members()}
     senders = {reason: sender for (sender, _), reason in parts.keys.refused_documents.items() if sender in member_ids}
-    return tuple(f"{reason} (from {parts.roster.name_of(sender.hex())})" for reason, sender in senders.items())
+    return tuple(f"{reason} (from {parts.roster.get_node_name(sender.hex())})" for reason, sender in senders.items())
 
 
 def _describe_missing_peers(parts: AgentParts) -> tuple[str, ...]:
     """Returns "NAME at ADDRESS" for each former member that is absent, but is still expected to return."""
     if parts.peers is None:
         return ()
-    return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in parts.peers.missed_peers())
+    return tuple(
+        f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in parts.peers.missing_peers()
+    )
 
 
 def _list_missing_peer_addresses(parts: AgentParts) -> list[Address]:
     """Returns the addresses of former members that are expected to return, unless a member has the address now."""
-    missed = () if parts.peers is None else {peer.address for peer in parts.peers.missed_peers()}
+    missed = () if parts.peers is None else {peer.address for peer in parts.peers.missing_peers()}
     return [address for address in parts.node.missing_addresses() if address_text(address) in missed]
 
 
@@ -210,7 +214,9 @@ def _clock_offsets_by_peer_name(parts: AgentParts) -> Mapping[str, float]:
     """Returns the seconds by which each peer's wall clock is ahead of this node's."""
     own_node_id = parts.node.identity.node_id.hex()
     offsets = parts.roster.peer_clock_offsets(parts.clock.wall_step)
-    return {parts.roster.name_of(node_id): seconds for node_id, seconds in offsets.items() if node_id != own_node_id}
+    return {
+        parts.roster.get_node_name(node_id): seconds for node_id, seconds in offsets.items() if node_id != own_node_id
+    }
 
 
 def _build_doctor_facts_for_peer(
@@ -230,7 +236,7 @@ def _list_dead_nodes_with_seconds_dead(members: Iterable[Member], roster: Roster
         (m for m in members if m.state is State.DEAD and not m.is_transient), key=lambda member: -member.since
     )
     for member in dead:
-        yield roster.name_of(member.node_id.hex()), now - member.since
+        yield roster.get_node_name(member.node_id.hex()), now - member.since
 
 
 def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]]) -> dict[str, tuple[str, ...]]:

@@ -199,7 +199,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     declare_metric(
         "shoal_members_missed",
         "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
-        lambda p: unlabelled_sample(0 if p.peers is None else len(p.peers.missed_peers())),
+        lambda p: unlabelled_sample(0 if p.peers is None else len(p.peers.missing_peers())),
     ),
     declare_metric(
         "shoal_member_changes_total",

@@ -14,7 +14,7 @@ import attrs
 from ...capabilities.support.phrases import join_truncated
 from ...capabilities.values.errors import closest_match
 from ...gossip.values.member import Address
-from ..config.own_address import AddressSetting, OwnAddress, PinnedAddress, ip_version
+from ..config.own_address import AddressSetting, OwnAddress, PinnedAddress, ip_version_of_setting
 from ..errors import AddressUnusable
 from .interfaces import LocalAddress, local_addresses
 
@@ -76,7 +76,7 @@ def _choose_pinned_host_or_fallback(pinned: PinnedAddress, addresses: list[Local
     if pinned_host not in map(_format_host, addresses):
         # Consider only routable addresses of the same IP version. A VPN interface that is down may keep a link-local
         # or IPv6 address, at which other nodes cannot reach this node.
-        same_version = (address for address in addresses if address.host.version == ip_version(pinned))
+        same_version = (address for address in addresses if address.host.version == ip_version_of_setting(pinned))
         usable = [address for address in same_version if not (address.host.is_link_local or address.host.is_loopback)]
         with contextlib.suppress(AddressUnusable):
             fallback = choose_local_host(pinned.fallback, usable)

@@ -30,7 +30,7 @@ class ConnectionPool:
         """Removes and returns the most recently used idle connection for `route`, or None. The caller then owns it."""
         stream = next((stream for stream in reversed(self._idle) if self._idle[stream][0] == route), None)
         if stream is not None:
-            self._remove(stream)
+            self._remove_idle_connection(stream)
         return stream
 
     def put_idle(self, route: Hashable, stream: trio.SocketStream) -> None:
@@ -58,9 +58,9 @@ class ConnectionPool:
 
     def _close_expired_connections(self, now: float) -> None:
         for stream in [stream for stream, (_, until) in self._idle.items() if until <= now]:
-            self._remove(stream)
+            self._remove_idle_connection(stream)
             stream.socket.close()
 
-    def _remove(self, stream: trio.SocketStream) -> None:
+    def _remove_idle_connection(self, stream: trio.SocketStream) -> None:
         del self._idle[stream]
         forks.unregister_fd(stream.socket.fileno())

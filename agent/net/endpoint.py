@@ -19,7 +19,7 @@ from ..config.settings import GossipConfig
 from ..errors import NoRoute, ShoalError, TryAgain
 from ..log import Log
 from .address_choice import ChosenHost, address_with_port, choose_local_host
-from .advertise import address_can_change, choose_advertised_address
+from .advertise import can_own_address_change, choose_advertised_address
 from .driver import GossipDriver
 from .seeds import resolve_each_seed, resolve_seeds
 from .udp import UdpSocket, bind_udp_and_tcp, ipv6_scope_id_of
@@ -94,24 +94,24 @@ class AddressWatcher:
         self._gossip = gossip
         self._driver = driver
         self._stored_peers = tuple(known_peers)
-        self._known = self._stored_peers
+        self._route_targets = self._stored_peers
         """Addresses of peers and resolved seeds. The routes to them can determine which local address to advertise."""
         self._logged_error = ""
         self.no_address_reason: str = ""
         if isinstance(endpoint, ShoalError):
             self.no_address_reason = endpoint.message
-            self._choice = ChosenHost("")
+            self._bound_host = ChosenHost("")
             self._address = NO_ADDRESS
             self._advertise_reason = ""
         else:
-            self._choice = endpoint.choice
+            self._bound_host = endpoint.choice
             self._address = endpoint.address
             self._advertise_reason = endpoint.why
 
     @property
-    def choice_reason(self) -> str:
+    def address_choice_reason(self) -> str:
         """A phrase that explains how this node's current address was chosen, which `shoal status` shows."""
-        return self._advertise_reason or self._choice.why
+        return self._advertise_reason or self._bound_host.why
 
     def apply_settings_if_unbound(self, gossip: GossipConfig) -> GossipConfig:
         """Adopts reloaded `bind` and `advertise` settings if the sockets are not bound yet.
@@ -151,13 +151,13 @@ class AddressWatcher:
                 )
             await trio.sleep(RETRY_SECONDS)
             try:
-                endpoint = open_endpoint(self._gossip, self._known)
+                endpoint = open_endpoint(self._gossip, self._route_targets)
             except NoRoute as error:
                 self.no_address_reason = error.message
                 # Resolve the seeds' host names, so that the next attempt can advertise the address on the route to
                 # them.
                 seed_addresses, _failures = await resolve_seeds(self._gossip.seeds)
-                self._known = (*seed_addresses, *self._stored_peers)
+                self._route_targets = (*seed_addresses, *self._stored_peers)
             except ShoalError as error:
                 self.no_address_reason = error.message
             else:
@@ -166,12 +166,12 @@ class AddressWatcher:
 
     def _switch_to_bound_endpoint(self, endpoint: GossipEndpoint) -> None:
         self._driver.replace_sockets(endpoint.udp, endpoint.tcp)
-        self._choice = endpoint.choice
+        self._bound_host = endpoint.choice
         self._advertise_reason = endpoint.why
         self.no_address_reason = ""
         self._address = endpoint.address
         self._driver.announce_new_address(endpoint.address)
-        log.info("agent.bound", address=address_text(endpoint.address), why=self.choice_reason)
+        log.info("agent.bound", address=address_text(endpoint.address), why=self.address_choice_reason)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -180,7 +180,7 @@ class AddressWatcher:
         Keeps the old address while no usable address is found. Returns at once if the address is fixed and not
         link-local.
         """
-        while address_can_change(self._gossip.advertise, self._gossip.bind) or "%" in self._choice.host:
+        while can_own_address_change(self._gossip.advertise, self._gossip.bind) or "%" in self._bound_host.host:
             await trio.sleep(CHECK_SECONDS)
             try:
                 self._follow_address_change()
@@ -190,23 +190,23 @@ class AddressWatcher:
                 self._logged_error = ""
 
     def _follow_address_change(self) -> None:
-        self._rebind_if_changed(choose_local_host(self._gossip.bind))
+        self._rebind_if_host_changed(choose_local_host(self._gossip.bind))
         address, self._advertise_reason = choose_advertised_address(
-            self._gossip.advertise, self._driver.bound_address, self._gossip.seeds, self._known
+            self._gossip.advertise, self._driver.bound_address, self._gossip.seeds, self._route_targets
         )
         if address != self._address:
             self._announce_new_address(address)
 
-    def _rebind_if_changed(self, choice: ChosenHost) -> None:
+    def _rebind_if_host_changed(self, choice: ChosenHost) -> None:
         """Rebinds the sockets on the same port if `choice` differs from the bound host, as after a new DHCP lease.
 
         Also rebinds an unchanged link-local address if its interface was re-created. The interface then has a new
         index, so the old sockets cannot reach any node.
         """
-        if choice.host != self._choice.host or self._has_interface_index_changed(choice.host):
+        if choice.host != self._bound_host.host or self._has_interface_index_changed(choice.host):
             self._driver.replace_sockets(*bind_udp_and_tcp(choice.host, self._driver.bound_address[1]))
             log.info("agent.bound_again", host=choice.host, why=choice.why)
-        self._choice = choice
+        self._bound_host = choice
 
     def _has_interface_index_changed(self, host: str) -> bool:
         """Returns True if `host` is link-local and its interface index has changed since the sockets were bound."""
@@ -216,7 +216,12 @@ class AddressWatcher:
         return False
 
     def _announce_new_address(self, address: Address) -> None:
-        log.info("agent.moved", before=address_text(self._address), after=address_text(address), why=self.choice_reason)
+        log.info(
+            "agent.moved",
+            before=address_text(self._address),
+            after=address_text(address),
+            why=self.address_choice_reason,
+        )
         self._address = address
         self._driver.announce_new_address(address)
 

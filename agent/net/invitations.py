@@ -75,7 +75,7 @@ class InvitationServer:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._context, self._fingerprint = _make_self_signed_tls_context()
-        self._open: dict[bytes, _OpenInvitation] = {}
+        self._invitations: dict[bytes, _OpenInvitation] = {}
         """Open invitations, keyed by the SHA-256 of their secret so that the timing of a lookup leaks no secret."""
         self._handshake_lock = trio.Lock()
         self._waiting_hosts: list[str] = []
@@ -83,16 +83,16 @@ class InvitationServer:
     def create_invitation(self, key: bytes, lifetime_s: float, uses: int | None) -> InvitationVoucher:
         """Creates an invitation that lets up to `uses` machines fetch `key`. If `uses` is None, there is no limit."""
         self._drop_expired_or_used_up_invitations()
-        if len(self._open) >= MAX_OPEN_INVITATIONS:
+        if len(self._invitations) >= MAX_OPEN_INVITATIONS:
             raise Refused(
                 f"{MAX_OPEN_INVITATIONS} invitations are open already", hint="restart this agent to revoke them all"
             )
         secret = secrets.token_bytes(SECRET_BYTES)
-        self._open[_sha256(secret)] = _OpenInvitation(key, self._clock() + lifetime_s, uses or math.inf)
+        self._invitations[_sha256(secret)] = _OpenInvitation(key, self._clock() + lifetime_s, uses or math.inf)
         return InvitationVoucher(key_id=key_id(key), fingerprint=self._fingerprint, secret=secret)
 
     def revoke_all(self) -> None:
-        self._open.clear()
+        self._invitations.clear()
 
     async def handle_connection(self, stream: trio.abc.Stream, source: Address) -> None:
         """Serves a client that requests the cluster key: sends the key over TLS if it presents an invitation's secret.
@@ -116,7 +116,7 @@ class InvitationServer:
 
         # Refuse before starting TLS if no invitation is open.
         self._drop_expired_or_used_up_invitations()
-        if not self._open:
+        if not self._invitations:
             await stream.send_all(REFUSED)
             return
 
@@ -137,7 +137,7 @@ class InvitationServer:
         This method never awaits, so two machines cannot both take an invitation's last use.
         """
         self._drop_expired_or_used_up_invitations()
-        invitation = self._open.get(_sha256(secret))
+        invitation = self._invitations.get(_sha256(secret))
         if invitation is None:
             return None
         invitation.uses_left -= 1
@@ -145,9 +145,9 @@ class InvitationServer:
 
     def _drop_expired_or_used_up_invitations(self) -> None:
         now = self._clock()
-        self._open = {
+        self._invitations = {
             digest: invitation
-            for digest, invitation in self._open.items()
+            for digest, invitation in self._invitations.items()
             if now < invitation.expires_at and invitation.uses_left
         }
 

@@ -28,7 +28,7 @@ CHECK_SECONDS = 60.0
 # WireGuard use).
 _TUNNEL_HARDWARE_TYPES = frozenset({512, 768, 769, 776, 778, 823, 65534})
 _THUNDERBOLT_DRIVER = "thunderbolt-net"
-_INTERFACES = Path("/sys/class/net")
+_SYSFS_INTERFACES = Path("/sys/class/net")
 # The cache of link types is cleared at this size, so that old addresses do not pile up. The size equals the default of
 # `gossip.max_members`.
 _MAX_CACHED_LINKS = 20_000
@@ -53,18 +53,18 @@ class LinkClassifier:
     """Determines whether the route to another node uses a VPN or a Thunderbolt cable, and caches the result."""
 
     def __init__(self) -> None:
-        self._special: Mapping[str, LinkKind] = {}
-        self._known: dict[str, LinkKind] = {}
+        self._links_by_local_address: Mapping[str, LinkKind] = {}
+        self._links_by_host: dict[str, LinkKind] = {}
 
     def link_to(self, host: str) -> LinkKind:
         """Returns the kind of network link through which this machine reaches `host`: VPN, Thunderbolt or ordinary."""
-        if not self._special:
+        if not self._links_by_local_address:
             return ORDINARY_LINK
-        link = self._known.get(host)
+        link = self._links_by_host.get(host)
         if link is None:
-            if len(self._known) >= _MAX_CACHED_LINKS:
-                self._known.clear()
-            link = self._known[host] = _classify_link_to_host(host, self._special)
+            if len(self._links_by_host) >= _MAX_CACHED_LINKS:
+                self._links_by_host.clear()
+            link = self._links_by_host[host] = _classify_link_to_host(host, self._links_by_local_address)
         return link
 
     @trio.lowlevel.enable_ki_protection
@@ -79,12 +79,14 @@ class LinkClassifier:
 
         Reads in a thread, because thousands of route lookups would block the event loop.
         """
-        hosts = tuple(self._known)
+        hosts = tuple(self._links_by_host)
         local_links, links_by_host = await trio.to_thread.run_sync(
             _classify_local_and_remote_links, hosts, abandon_on_cancel=True
         )
-        if local_links != self._special or any(self._known.get(host) != link for host, link in links_by_host.items()):
-            self._special, self._known = local_links, links_by_host
+        if local_links != self._links_by_local_address or any(
+            self._links_by_host.get(host) != link for host, link in links_by_host.items()
+        ):
+            self._links_by_local_address, self._links_by_host = local_links, links_by_host
             on_change()
 
 
@@ -112,9 +114,9 @@ def vpn_and_thunderbolt_addresses() -> Mapping[str, LinkKind]:
 
 def _classify_interface(name: str) -> LinkKind:
     # Also check for `tun_flags`, because the tunnels of ZeroTier and OpenVPN can have the hardware type of Ethernet.
-    if interface_hardware_type(name) in _TUNNEL_HARDWARE_TYPES or (_INTERFACES / name / "tun_flags").exists():
+    if interface_hardware_type(name) in _TUNNEL_HARDWARE_TYPES or (_SYSFS_INTERFACES / name / "tun_flags").exists():
         return VPN_LINK
     with contextlib.suppress(OSError):
-        if (_INTERFACES / name / "device" / "driver").readlink().name == _THUNDERBOLT_DRIVER:
+        if (_SYSFS_INTERFACES / name / "device" / "driver").readlink().name == _THUNDERBOLT_DRIVER:
             return THUNDERBOLT_LINK
     return ORDINARY_LINK

@@ -30,7 +30,7 @@ from .udp import TrafficCounter, address_from_sockaddr, limit_tcp_segment_size
 
 # Python's `socket` module defines this option (see ip(7)) only from version 3.12 on.
 _IP_BIND_ADDRESS_NO_PORT = 24
-_LENGTH = struct.Struct("<I")
+_LENGTH_PREFIX = struct.Struct("<I")
 # Maximum size of one TCP message, received or sent. A larger membership table is split over several messages (see
 # `gossip.sync.stream_sync`).
 MAX_FRAME_BYTES = MAX_STREAM_BYTES
@@ -49,7 +49,7 @@ MAX_BUFFERED_BYTES = 16 * MAX_FRAME_BYTES
 # connection's read in progress, and the reads that an evicted connection has not yet freed.
 READ_BYTES = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
-EXHAUSTED_SECONDS = 0.1
+ACCEPT_RETRY_SECONDS = 0.1
 # A new machine sends these bytes first to request the cluster key (see `invitations`). They cannot be confused with a
 # length prefix, because as a number they exceed the maximum message size.
 JOIN_MAGIC = b"JOIN"
@@ -116,7 +116,7 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
                 # The peer may have closed the idle connection. In that case, go on to open a new connection.
                 with contextlib.suppress(trio.BrokenResourceError, FrameReadError):
                     return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
-            stream = await _connect(to, scope_id, source)
+            stream = await _open_tcp_connection(to, scope_id, source)
             return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
     except _ConnectionResetByTarget:
         return ConnectionRefused(closed=True)
@@ -130,7 +130,7 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
 async def accepts_connection(to: Address, timeout_s: float, scope_id: int, source: str) -> bool:
     """Returns True if a TCP connection from the local address `source` to `to` succeeds in time. Sends no data."""
     with trio.move_on_after(timeout_s), contextlib.suppress(OSError, _ConnectionResetByTarget):
-        await trio.aclose_forcefully(await _connect(to, scope_id, source))
+        await trio.aclose_forcefully(await _open_tcp_connection(to, scope_id, source))
         return True
     return False
 
@@ -143,7 +143,7 @@ async def _send_and_read_reply(
     try:
         with closed_in_children(stream.socket.fileno()):
             await _send_frame(stream, payload)
-            reply = await _receive_frame(stream, limit=max_reply_bytes, first_bytes=await _wait_and_read(stream))
+            reply = await _receive_frame(stream, limit=max_reply_bytes, first_bytes=await _read_when_readable(stream))
             return reply
     finally:
         if pool is None or reply is None:
@@ -209,7 +209,7 @@ class TcpServer:
     async def run(self) -> None:
         """Accepts and serves connections, until the listener is closed and the open connections have finished."""
         async with trio.SocketListener(self._sock) as listener, trio.open_nursery() as nursery:
-            while (stream := await self._accept(listener)) is not None:
+            while (stream := await self._accept_next_connection(listener)) is not None:
                 if len(self._connections) >= MAX_CONNECTIONS:
                     # Yield once, so that connections that have just finished are removed, and no connection is evicted
                     # needlessly.
@@ -217,7 +217,7 @@ class TcpServer:
                 self._admit_connection(stream, nursery)
                 self._accept_waiting_connections(nursery)
 
-    async def _accept(self, listener: trio.SocketListener) -> trio.SocketStream | None:
+    async def _accept_next_connection(self, listener: trio.SocketListener) -> trio.SocketStream | None:
         """Waits for the next connection, and returns it. Returns None once the listening socket is closed.
 
         If the process is out of file descriptors or memory, retries after a short pause.
@@ -231,7 +231,7 @@ class TcpServer:
                 if not is_resource_exhaustion(error):
                     raise
             self._count_failure("streams: no descriptors left")
-            await trio.sleep(EXHAUSTED_SECONDS)
+            await trio.sleep(ACCEPT_RETRY_SECONDS)
 
     def _accept_waiting_connections(self, nursery: trio.Nursery) -> None:
         """Accepts a batch of connections from the listen backlog, without yielding to the event loop.
@@ -300,7 +300,7 @@ class TcpServer:
                 while await self._answer_request(stream, source, connection, first_bytes):
                     # Wait for the next request, or for the client to close. If the client closes first, TIME_WAIT
                     # falls on the client, and no reset can cut off the reply.
-                    first_bytes = await _wait_and_read(stream)
+                    first_bytes = await _read_when_readable(stream)
                     if not first_bytes:
                         break
                     scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
@@ -392,7 +392,7 @@ class TcpServer:
         connection.scope.cancel()
 
 
-async def _connect(to: Address, scope_id: int, source: str) -> trio.SocketStream:
+async def _open_tcp_connection(to: Address, scope_id: int, source: str) -> trio.SocketStream:
     """Opens a TCP connection to `to`, from the local IP address `source` if that has the same address family.
 
     Raises:
@@ -449,7 +449,7 @@ def _has_icmp_error(sock: socket.socket) -> bool:
 
 async def _send_frame(stream: trio.SocketStream, payload: bytes) -> None:
     """Sends a frame. Unlike `send_all`, this yields to the event loop only if the socket's buffer is full."""
-    frame = _LENGTH.pack(len(payload)) + payload
+    frame = _LENGTH_PREFIX.pack(len(payload)) + payload
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
         sent = os.write(stream.socket.fileno(), frame)
@@ -461,7 +461,7 @@ async def _send_frame(stream: trio.SocketStream, payload: bytes) -> None:
         await stream.send_all(memoryview(frame)[sent:])
 
 
-async def _wait_and_read(stream: trio.SocketStream) -> bytes:
+async def _read_when_readable(stream: trio.SocketStream) -> bytes:
     """Waits until the socket is readable, and then reads from it.
 
     Use this right after sending, when the peer's next message cannot have arrived yet. `receive_some` would waste a
@@ -487,14 +487,16 @@ async def _receive_frame(
     `first_bytes` is the part that the caller has already read. `on_read` is called with the size of each read.
     """
     on_read(len(first_bytes))
-    while len(first_bytes) < _LENGTH.size:
+    while len(first_bytes) < _LENGTH_PREFIX.size:
         first_bytes += await _receive_chunk(stream, READ_BYTES, on_read)
-    (length,) = _LENGTH.unpack_from(first_bytes)
+    (length,) = _LENGTH_PREFIX.unpack_from(first_bytes)
     if length > limit:
-        raise InvalidFrameHeader(first_bytes[: _LENGTH.size], f"the frame has {length} bytes; the limit is {limit}")
+        raise InvalidFrameHeader(
+            first_bytes[: _LENGTH_PREFIX.size], f"the frame has {length} bytes; the limit is {limit}"
+        )
 
     # Collect the chunks in a list. A growing buffer would be copied repeatedly, and the allocator keeps the old copies.
-    chunks = [first_bytes[_LENGTH.size :][:length]]
+    chunks = [first_bytes[_LENGTH_PREFIX.size :][:length]]
     bytes_left = length - len(chunks[0])
     try:
         while bytes_left:

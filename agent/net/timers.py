@@ -21,7 +21,7 @@ class TimerHeap:
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Token]] = []
-        self._count = 0
+        self._sequence_number = 0
         self._sleep_scope: trio.CancelScope | None = None
         self.lateness: Histogram = Histogram()
         """How many seconds late the timers fired. This also indicates how long the event loop delays packets."""
@@ -33,8 +33,8 @@ class TimerHeap:
 
     def schedule(self, token: Token, after: float) -> None:
         deadline = trio.current_time() + after
-        self._count += 1
-        heapq.heappush(self._heap, (deadline, self._count, token))
+        self._sequence_number += 1
+        heapq.heappush(self._heap, (deadline, self._sequence_number, token))
         if self._sleep_scope is not None and deadline < self._sleep_scope.deadline:
             self._sleep_scope.deadline = deadline
 
@@ -59,7 +59,7 @@ class TimerHeap:
         if self._heap and self._sleep_scope is not None and self._sleep_scope.deadline != self._heap[0][0]:
             self._sleep_scope.deadline = self._heap[0][0]
 
-    def coalesced_deadline(self, delay: float) -> float:
+    def choose_coalesced_deadline(self, delay: float) -> float:
         """Returns a wake-up time about `delay` seconds from now, which coincides with an existing timer if possible.
 
         A timer is used if it is within 25 % of `delay`. Waking up once for both saves CPU time.

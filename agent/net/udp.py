@@ -65,7 +65,7 @@ class UdpSocket:
         self.received: TrafficCounter = TrafficCounter()
         self.sent: TrafficCounter = TrafficCounter()
         self._is_ipv6_socket = sock.family == socket.AF_INET6
-        self._reports = set_icmp_error_reporting(sock)
+        self._reports_icmp_errors = set_icmp_error_reporting(sock)
 
     @property
     def address(self) -> Address:
@@ -88,12 +88,12 @@ class UdpSocket:
 
         If the errors cannot be read, reporting is switched off, because an unread error would keep the socket readable.
         """
-        if not self._reports:
+        if not self._reports_icmp_errors:
             return []
         try:
             return list(read_icmp_errors(self.sock))
         except OSError:
-            self._reports = set_icmp_error_reporting(self.sock, enabled=False)
+            self._reports_icmp_errors = set_icmp_error_reporting(self.sock, enabled=False)
             return []
 
     def discard_waiting_datagrams(self) -> int:
@@ -113,7 +113,7 @@ class UdpSocket:
             host = f"::ffff:{host}"
         # Try twice if ICMP error reporting is on, because `sendto` may fail with the pending error of an earlier
         # datagram.
-        for _ in range(2 if self._reports else 1):
+        for _ in range(2 if self._reports_icmp_errors else 1):
             try:
                 self.sock.sendto(data, (host, port))
             except OSError:

@@ -49,7 +49,7 @@ class NodeForecast(NamedTuple):
     reserves: int
     unused_s: float = 0.0
 
-    def start_for_copies(self, copies: int) -> ForecastStart | None:
+    def first_start_with_room_for(self, copies: int) -> ForecastStart | None:
         """Returns the first forecast time at which the node has room for `copies` claims, or None if there is none."""
         return next((start for start in self.starts if start.copies >= copies), None)
 
@@ -62,8 +62,8 @@ class BackfillReservation:
     """Tracks the nodes that hold back freed capacity for a set of identical waiting requests.
 
     `layout` gives the number of claims reserved on each node. `trial_layout` is a possible replacement for `layout`.
-    The nodes in `trial_layout` also hold capacity back, until `review_layout` decides whether the requests would start
-    earlier on those nodes.
+    The nodes in `trial_layout` also hold capacity back, until `review_reserved_nodes` decides whether the requests
+    would start earlier on those nodes.
     """
 
     def __init__(self, shape: GroupShape) -> None:
@@ -74,7 +74,7 @@ class BackfillReservation:
         """Seconds for which a reservation that has moved to other nodes may not move again on a guessed start time."""
         self._move_cooldown_until = 0.0
 
-    def copies_on(self, node_id: str) -> int:
+    def claims_reserved_on_node(self, node_id: str) -> int:
         """Returns for how many claims the node should hold capacity back, whether as a firm choice or on trial."""
         return max(self.layout.get(node_id, 0), self.trial_layout.get(node_id, 0))
 
@@ -82,7 +82,7 @@ class BackfillReservation:
         """Records that a request was granted, so that the reservation may move at once for the next waiting request."""
         self._move_cooldown_s = self._move_cooldown_until = 0.0
 
-    def review_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
+    def review_reserved_nodes(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
         """Takes one step towards holding capacity back on the nodes where the waiting requests can start soonest.
 
         Moving the reservation takes two calls. The first call has the new nodes hold capacity back on trial, and a
@@ -169,7 +169,8 @@ class BackfillReservation:
 def _forecast_start_on_all_nodes(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:
     """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
     node_starts = [
-        forecasts[node].start_for_copies(copies) if node in forecasts else None for node, copies in layout.items()
+        forecasts[node].first_start_with_room_for(copies) if node in forecasts else None
+        for node, copies in layout.items()
     ]
     starts = [start for start in node_starts if start is not None]
     if not starts or len(starts) < len(layout):

@@ -28,7 +28,7 @@ from collections.abc import Generator
 import trio
 
 from .call_queue import MAX_CONCURRENT_REQUESTS
-from .owner_client import OwnerClient
+from .owner_client import NodeClient
 from .request import ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
 from .stalls import SearchOnce, StalledSearchWatchdog
@@ -39,7 +39,7 @@ from .waitlist import Waitlist
 _MAX_CONCURRENT_SEARCHES = 2 * MAX_CONCURRENT_REQUESTS
 # A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
 # claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
-_FRESH_SECONDS = 0.2
+_RENEW_AFTER_HELD_SECONDS = 0.2
 
 
 class SearchBurst:
@@ -49,25 +49,25 @@ class SearchBurst:
     gets its result or moves on to the wait queue.
     """
 
-    def __init__(self, node_client: OwnerClient, waitlist: Waitlist) -> None:
-        self._owners = node_client
+    def __init__(self, node_client: NodeClient, waitlist: Waitlist) -> None:
+        self._node_client = node_client
         self._waitlist = waitlist
-        self._stalls = StalledSearchWatchdog(node_client)
+        self._stall_watchdog = StalledSearchWatchdog(node_client)
         self.size: int = 0
         """The number of requests that are inside `search`, including those still waiting for permission to start."""
         self._admission_lock = trio.StrictFIFOLock()
         """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
-        self._admitted: list[trio.Event] = []
+        self._admitted_requests: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
         A request's event is set when all older requests have returned from `search`.
         """
-        self._left = trio.lowlevel.ParkingLot()
+        self._search_ended = trio.lowlevel.ParkingLot()
         """The next request sleeps here until it may search. That request is woken whenever an earlier search ends."""
         self._admissions_left = 0
         """The number of further requests that may start to search before free capacity has to be counted again."""
 
-    async def search(
+    async def search_in_arrival_order(
         self, request: ReserveRequest, waiting_since: float, deadline: float, search_once: SearchOnce
     ) -> ReserveOutcome | None:
         """Searches for a node that grants `request`, without overtaking older identical requests.
@@ -82,14 +82,14 @@ class SearchBurst:
         outcome: ReserveOutcome | None = None
         held_back_s = 0.0
         with trio.move_on_at(deadline) as timeout, self._track_request() as is_oldest:
-            if not await self._admit(request, is_oldest):
+            if not await self._wait_for_admission(request, is_oldest):
                 return None
-            outcome = await self._stalls.search_with_restarts(request, deadline, search_once)
+            outcome = await self._stall_watchdog.search_with_restarts(request, deadline, search_once)
 
             # Hold the result back until all older requests have finished their searches.
             if not is_oldest.is_set():
                 found_at = trio.current_time()
-                async with self._owners.release_on_failure(request.caller) as claims_to_release:
+                async with self._node_client.release_on_failure(request.caller) as claims_to_release:
                     claims_to_release.extend(outcome.claims if outcome else ())
                     await is_oldest.wait()
                 held_back_s = trio.current_time() - found_at
@@ -101,16 +101,16 @@ class SearchBurst:
                 and outcome.claims
                 and self._waitlist.has_older_waiter(request, waiting_since)
             ):
-                await self._owners.release_claims(outcome.claims, request.caller)
+                await self._node_client.release_claims(outcome.claims, request.caller)
                 return None
 
         if timeout.cancelled_caught:
             demand = request.task.demand or "a node"
             waited_s = trio.current_time() - waiting_since
             return ReserveOutcome(
-                reason=f"waited {waited_s:.0f} s in vain for {demand}; {self._stalls.cause_of_delay()}"
+                reason=f"waited {waited_s:.0f} s in vain for {demand}; {self._stall_watchdog.cause_of_delay()}"
             )
-        if outcome and outcome.claims and held_back_s > _FRESH_SECONDS:
+        if outcome and outcome.claims and held_back_s > _RENEW_AFTER_HELD_SECONDS:
             # Renew the claims, because the caller assumes that their leases have only just begun.
             return await self._renew_claims(request, outcome)
         return outcome
@@ -124,21 +124,21 @@ class SearchBurst:
         """
         is_oldest = trio.Event()
         self.size += 1
-        self._stalls.set_request_count(self.size)
+        self._stall_watchdog.set_request_count(self.size)
         try:
             yield is_oldest
         finally:
             self.size -= 1
-            self._stalls.set_request_count(self.size)
+            self._stall_watchdog.set_request_count(self.size)
             # If the request was admitted to the search, let the oldest remaining request return its result, and wake
             # the request that is waiting for admission.
-            if is_oldest in self._admitted:
-                self._admitted.remove(is_oldest)
-                if self._admitted:
-                    self._admitted[0].set()
-                self._left.unpark()
+            if is_oldest in self._admitted_requests:
+                self._admitted_requests.remove(is_oldest)
+                if self._admitted_requests:
+                    self._admitted_requests[0].set()
+                self._search_ended.unpark()
 
-    async def _admit(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
+    async def _wait_for_admission(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
         """Waits until `request` may search for a node, and returns True.
 
         Returns False if identical requests remain in the wait queue, because this request must then queue behind them.
@@ -152,23 +152,23 @@ class SearchBurst:
         try:
             # Check again each time that an earlier search ends.
             while not await self._may_start_search(request):
-                await self._left.park()
-            if not self._admitted:
+                await self._search_ended.park()
+            if not self._admitted_requests:
                 # No other request is searching, but identical requests in the wait queue must be served first.
-                if not await self._waitlist.wait_until_drained(request):
+                if not await self._waitlist.wait_for_identical_requests_to_drain(request):
                     # Make the next request count the free capacity again.
                     self._admissions_left = 0
                     return False
                 is_oldest.set()
             self._admissions_left -= 1
-            self._admitted.append(is_oldest)
+            self._admitted_requests.append(is_oldest)
             return True
         finally:
             self._admission_lock.release()
 
     async def _may_start_search(self, request: ReserveRequest) -> bool:
         """Returns True if no other request is searching, or if the cluster has room for one more searching request."""
-        searching_count = len(self._admitted)
+        searching_count = len(self._admitted_requests)
         if not searching_count:
             return True
         if searching_count >= _MAX_CONCURRENT_SEARCHES or self._waitlist.has_identical_waiter(request):
@@ -177,21 +177,21 @@ class SearchBurst:
             # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
             # the next several requests too, and remember the surplus.
             max_count = 2 * searching_count + MAX_CONCURRENT_REQUESTS
-            fitting_count = await ClaimSearch(self._owners, request).count_fitting_requests(max_count)
+            fitting_count = await ClaimSearch(self._node_client, request).count_fitting_requests(max_count)
             self._admissions_left = fitting_count - searching_count
         # Other searches may have finished while the capacity was counted. If none is left, this request may always
         # search.
-        return self._admissions_left > 0 or not self._admitted
+        return self._admissions_left > 0 or not self._admitted_requests
 
     async def _renew_claims(self, request: ReserveRequest, outcome: ReserveOutcome) -> ReserveOutcome | None:
         """Renews the claims in `outcome`, and returns the outcome with the renewed claims.
 
         If one of the claims has ended or its node does not answer, releases all the claims and returns None.
         """
-        async with self._owners.release_on_failure(request.caller) as kept:
+        async with self._node_client.release_on_failure(request.caller) as kept:
             kept.extend(outcome.claims)
-            claims = await ClaimSearch(self._owners, request).confirm_claims(outcome.claims, outcome.parts)
+            claims = await ClaimSearch(self._node_client, request).confirm_claims(outcome.claims, outcome.parts)
         if not claims:
-            await self._owners.release_claims(outcome.claims, request.caller)
+            await self._node_client.release_claims(outcome.claims, request.caller)
             return None
         return outcome._replace(claims=tuple(claims))

@@ -22,10 +22,10 @@ MAX_CONCURRENT_CALLS = 8
 MAX_CONCURRENT_REQUESTS = 16
 # A request that has run for this many seconds no longer counts towards the limit on a user's concurrent requests. A
 # request that takes so long is waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
-_SLOW_SECONDS = 1.0
+_SLOW_REQUEST_SECONDS = 1.0
 # Maximum seconds that a new request for resources waits behind the same user's other requests before it starts. This
 # wait plus the time to run the request must stay below the client's timeout of 30 s.
-_START_SECONDS = 15.0
+_START_TIMEOUT_SECONDS = 15.0
 
 
 class NodeCallQueue:
@@ -38,7 +38,7 @@ class NodeCallQueue:
 
         If an entry's event is already set, its call has started or given up, and the entry is skipped.
         """
-        self._numbers = itertools.count()
+        self._call_numbers = itertools.count()
         """Numbers the calls, so that calls with the same deadline start in their order of arrival."""
 
     @contextlib.contextmanager
@@ -49,7 +49,7 @@ class NodeCallQueue:
         """
         may_start = trio.Event()
         try:
-            self._push(deadline, may_start)
+            self._add_waiting_call(deadline, may_start)
             yield may_start
         finally:
             if may_start.is_set():
@@ -59,10 +59,10 @@ class NodeCallQueue:
 
     def move_to_front(self, may_start: trio.Event) -> None:
         """Gives a queued call the highest priority. The call is identified by the event that `enqueue` yielded."""
-        self._push(-math.inf, may_start)
+        self._add_waiting_call(-math.inf, may_start)
 
-    def _push(self, deadline: float, may_start: trio.Event) -> None:
-        heapq.heappush(self._waiting, (deadline, next(self._numbers), may_start))
+    def _add_waiting_call(self, deadline: float, may_start: trio.Event) -> None:
+        heapq.heappush(self._waiting, (deadline, next(self._call_numbers), may_start))
         self._start_calls_up_to_limit()
 
     def _start_calls_up_to_limit(self) -> None:
@@ -86,7 +86,7 @@ class UserRequestQueue:
         self._front_of_queue = trio.StrictFIFOLock()
         self._running: dict[object, float] = {}
         """The start time of each running request that counts towards the limit, oldest first."""
-        self._ended = trio.lowlevel.ParkingLot()
+        self._request_ended = trio.lowlevel.ParkingLot()
 
     @contextlib.asynccontextmanager
     async def acquire_slot(self, *, waits: bool = False) -> AsyncGenerator[float]:
@@ -101,21 +101,23 @@ class UserRequestQueue:
         # timers that fire at once would stall the agent.
         async with self._front_of_queue:
             if len(self._running) >= MAX_CONCURRENT_REQUESTS or self._paused_until() > trio.current_time():
-                await self._wait_for_slot_or_raise_busy(math.inf if waits else queued_at + _START_SECONDS)
+                await self._wait_for_slot_or_raise_busy(math.inf if waits else queued_at + _START_TIMEOUT_SECONDS)
         self._running[request_token] = trio.current_time()
         try:
             yield trio.current_time() - queued_at
         finally:
             self._running.pop(request_token, None)
             # Wake the request at the front of the queue.
-            self._ended.unpark()
+            self._request_ended.unpark()
 
     async def _wait_for_slot_or_raise_busy(self, deadline: float) -> None:
         """Waits until another request may start. Raises Busy if `deadline` passes first."""
         with trio.move_on_at(deadline):
             await self._wait_for_free_slot()
             return
-        message = f"the agent is overloaded with claims: this request did not start within {_START_SECONDS:.0f} s"
+        message = (
+            f"the agent is overloaded with claims: this request did not start within {_START_TIMEOUT_SECONDS:.0f} s"
+        )
         raise Busy(message, hint="make fewer requests at a time, or let them wait", retry_ms=1000)
 
     async def _wait_for_free_slot(self) -> None:
@@ -125,7 +127,7 @@ class UserRequestQueue:
         if len(self._running) >= MAX_CONCURRENT_REQUESTS:
             # Wait for a request to end. If the oldest request runs for too long, stop counting it towards the limit.
             oldest, oldest_started_at = next(iter(self._running.items()))
-            with trio.move_on_at(oldest_started_at + _SLOW_SECONDS):
-                await self._ended.park()
+            with trio.move_on_at(oldest_started_at + _SLOW_REQUEST_SECONDS):
+                await self._request_ended.park()
             if len(self._running) >= MAX_CONCURRENT_REQUESTS:
                 del self._running[oldest]

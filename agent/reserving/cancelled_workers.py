@@ -28,7 +28,7 @@ from ...placement.resources.stock import Allocation, Stock
 from ..callers.caller import Caller
 from ..errors import ShoalError
 from ..protocol.frames import Answer
-from .owner_client import OwnerClient
+from .owner_client import NodeClient
 
 # A request that needs the resources of a cancelled worker waits for that worker to stop, until at most this many
 # seconds after the cancellation. The value must stay below the clients' timeout of 10 s.
@@ -92,9 +92,9 @@ class CancelledWorkers:
     A worker is tracked for `STOP_WAIT_SECONDS`, and only if the user who owns it has cancelled it through this agent.
     """
 
-    def __init__(self, node_client: OwnerClient) -> None:
-        self._owners = node_client
-        self._stops: dict[tuple[str, int], StoppingWorker] = {}
+    def __init__(self, node_client: NodeClient) -> None:
+        self._node_client = node_client
+        self._stopping_workers: dict[tuple[str, int], StoppingWorker] = {}
         """The cancelled workers that are still stopping, by node id and the number that the node gave their claim."""
         self._polled_node_ids: set[str] = set()
         """The ids of the nodes that were just asked whether their cancelled workers have stopped."""
@@ -102,14 +102,14 @@ class CancelledWorkers:
     def record_cancellation(self, caller: Caller, claim: Answer) -> None:
         """Records that `caller` has cancelled the worker that holds `claim`, and forgets expired records."""
         now = trio.current_time()
-        self._stops = {key: worker for key, worker in self._stops.items() if worker.until > now}
-        self._stops.setdefault(
+        self._stopping_workers = {key: worker for key, worker in self._stopping_workers.items() if worker.until > now}
+        self._stopping_workers.setdefault(
             (claim["node_id"], claim["fence"]), StoppingWorker(claim, caller.uid, now + STOP_WAIT_SECONDS)
         )
 
-    def stopping_for(self, caller: Caller) -> list[StoppingWorker]:
+    def stopping_workers_of_user(self, caller: Caller) -> list[StoppingWorker]:
         """Returns the workers that the calling user has recently cancelled, and that may still hold their claims."""
-        users_workers = (worker for worker in self._stops.values() if worker.uid == caller.uid)
+        users_workers = (worker for worker in self._stopping_workers.values() if worker.uid == caller.uid)
         return [worker for worker in users_workers if not worker.has_ended and worker.until > trio.current_time()]
 
     async def retry_as_workers_stop(
@@ -126,7 +126,7 @@ class CancelledWorkers:
         returns the capacity that the request needs, or None if the request was granted.
         """
         deadline = min(trio.current_time() + timeout_s, trio.current_effective_deadline() - _DEADLINE_MARGIN_SECONDS)
-        stopping_workers = self.stopping_for(caller)
+        stopping_workers = self.stopping_workers_of_user(caller)
         blockers: list[StoppingWorker] = []
         result = await attempt()
         with trio.move_on_at(deadline):
@@ -148,7 +148,7 @@ class CancelledWorkers:
             while not any(worker.has_ended for worker in workers):
                 for node_id in {worker.claim["node_id"] for worker in workers} - self._polled_node_ids:
                     self._polled_node_ids.add(node_id)
-                    self._owners.start_task(partial(self._poll_node_for_stopped_workers, node_id, caller))
+                    self._node_client.start_task(partial(self._poll_node_for_stopped_workers, node_id, caller))
                 await trio.sleep(_POLL_SECONDS / 2)
             return True
         return False
@@ -156,10 +156,12 @@ class CancelledWorkers:
     @trio.lowlevel.enable_ki_protection
     async def _poll_node_for_stopped_workers(self, node_id: str, caller: Caller) -> None:
         """Asks a node for its claims, and marks each cancelled worker whose claim is no longer listed as ended."""
-        workers = [worker for worker in self._stops.values() if worker.claim["node_id"] == node_id]
+        workers = [worker for worker in self._stopping_workers.values() if worker.claim["node_id"] == node_id]
         prefix = commonprefix([worker.claim["claim_id"] for worker in workers])  # noqa: RUF071 - ids, not paths
         with contextlib.suppress(ShoalError):
-            answer = await self._owners.call_node(node_id, "claims", {"claim_id": prefix} if prefix else {}, caller)
+            answer = await self._node_client.call_node(
+                node_id, "claims", {"claim_id": prefix} if prefix else {}, caller
+            )
             fences = {row["fence"] for row in answer["claims"]}
             for worker in workers:
                 worker.has_ended = worker.claim["fence"] not in fences

@@ -13,11 +13,11 @@ from ..errors import Refused, ShoalError, TryAgain
 from ..protocol.claim_ids import is_generated_claim_id
 from ..protocol.frames import Answer
 from .local_agent import RequestingAgent
-from .owner_client import OwnerClient, run_concurrently
+from .owner_client import NodeClient, run_concurrently
 
 # In a cluster of up to this many nodes, every node is asked for its claims. In a larger cluster, only the nodes that
 # are known to have claims or waiting requests are asked.
-_ALL_UP_TO = 64
+_MAX_CLUSTER_SIZE_TO_ASK_ALL = 64
 # Minimum length of an abbreviated claim id.
 _MIN_ID_PREFIX_LENGTH = 4
 # Matches the id of a claim that was requested as part of a group: the group's id, a dot, and the claim's index.
@@ -32,7 +32,7 @@ class NodeAnswers(NamedTuple):
 
 
 async def call_nodes(
-    node_client: OwnerClient, nodes: list[NodeRecord], call_name: str, caller: Caller, **arguments: Any
+    node_client: NodeClient, nodes: list[NodeRecord], call_name: str, caller: Caller, **arguments: Any
 ) -> NodeAnswers:
     """Makes the same API call on all these nodes concurrently, and returns the answers and the failures."""
 
@@ -49,13 +49,13 @@ async def call_nodes(
     return replies
 
 
-def nodes_with_claims(node_client: OwnerClient) -> list[NodeRecord]:
+def nodes_with_claims(node_client: NodeClient) -> list[NodeRecord]:
     """Returns the nodes that may have claims or waiting requests, sorted by name.
 
     A node that has left the cluster cleanly is included only if it had claims or waiting requests when it left.
     """
     view = node_client.agent.view
-    asks_all = len(view) <= _ALL_UP_TO
+    asks_all = len(view) <= _MAX_CLUSTER_SIZE_TO_ASK_ALL
     nodes = (
         node
         for node in view
@@ -64,7 +64,7 @@ def nodes_with_claims(node_client: OwnerClient) -> list[NodeRecord]:
     return sorted((node for node in nodes if not node.has_ended), key=lambda node: node.name)
 
 
-async def fetch_wait_queues(node_client: OwnerClient, caller: Caller) -> NodeAnswers:
+async def fetch_wait_queues(node_client: NodeClient, caller: Caller) -> NodeAnswers:
     """Fetches the wait queue of each node that is known to have waiting requests."""
     nodes = [
         node for node in nodes_with_claims(node_client) if node.usage and node.usage.waiters and not node.state.is_gone
@@ -72,13 +72,13 @@ async def fetch_wait_queues(node_client: OwnerClient, caller: Caller) -> NodeAns
     return await call_nodes(node_client, nodes, "claims", caller, waiters=True)
 
 
-async def nodes_to_search(node_client: OwnerClient, caller: Caller) -> list[NodeRecord]:
+async def nodes_to_search_for_claim(node_client: NodeClient, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
     view, ids = (
         node_client.agent.view,
         [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))],
     )
-    if len(view) > _ALL_UP_TO:
+    if len(view) > _MAX_CLUSTER_SIZE_TO_ASK_ALL:
         # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues: the `holder`
         # field of each entry is the id of that agent.
         tickets = await fetch_wait_queues(node_client, caller)
@@ -124,7 +124,7 @@ class MatchingClaims(NamedTuple):
 
 
 async def find_claims(
-    node_client: OwnerClient, nodes: list[NodeRecord], wanted_id: str, caller: Caller, match_mode: IdMatchMode
+    node_client: NodeClient, nodes: list[NodeRecord], wanted_id: str, caller: Caller, match_mode: IdMatchMode
 ) -> MatchingClaims:
     """Asks `nodes` for the claims and waiting requests that `wanted_id` refers to.
 
@@ -214,7 +214,7 @@ def _select_best_id_matches(
     ]
 
 
-async def fetch_group_claims(node_client: OwnerClient, claim: Answer, caller: Caller) -> list[Answer]:
+async def fetch_group_claims(node_client: NodeClient, claim: Answer, caller: Caller) -> list[Answer]:
     """Returns all claims that were requested together with `claim` as a group, including `claim` itself."""
     if not claim.get("group"):
         return [claim]
@@ -228,7 +228,7 @@ async def fetch_group_claims(node_client: OwnerClient, claim: Answer, caller: Ca
     ]
 
 
-def is_stopping(claim: Answer) -> bool:
+def is_claim_stopping(claim: Answer) -> bool:
     """Returns True if the claim is about to end, and its user has been given a grace period to stop working."""
     return bool(claim.get("cancelled") or claim.get("stopping"))
 

@@ -26,10 +26,10 @@ from ..node.claims.ledger import STOPPING_HINT
 from ..protocol.id_conflicts import OTHER_CLAIM
 from .burst import SearchBurst
 from .cancelled_workers import CancelledWorkers, NeededCapacity
-from .claim_lookup import call_nodes, is_stopping, nodes_with_claims
+from .claim_lookup import call_nodes, is_claim_stopping, nodes_with_claims
 from .local_agent import RequestingAgent
 from .node_renewals import NodeRenewals
-from .owner_client import CLEANUP_TIMEOUT_SECONDS, OwnerClient, RunCall, StartTask
+from .owner_client import CLEANUP_TIMEOUT_SECONDS, NodeClient, RunCall, StartTask
 from .pending_searches import PendingSearches
 from .request import NodeRefusal, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
@@ -43,17 +43,17 @@ from .waitlist import ProgressCallback, WaitingRequest, Waitlist
 REQUEST_TIMEOUT_SECONDS = 9.0
 # Maximum number of granted requests that the agent remembers (a few MiB in total), so that a repeated request gets its
 # original claim back. Repeating a request that has been forgotten may create a second claim on another node.
-_MAX_GRANTS = 4096
+_MAX_REMEMBERED_GRANTS = 4096
 # An agent that has just started may not know the other nodes yet. It delays requests by up to `_SETTLE_SECONDS` while
 # it discovers them, and checks every `_POLL_SECONDS` whether it has finished.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
 # For this many seconds after a request has stopped waiting, the agent remembers when that wait began. This lets a job
 # that fails to start request its resources again without losing its position in the wait queue.
-_AGE_SECONDS = 180.0
+_REMEMBER_WAIT_SECONDS = 180.0
 # A request that arrives after identical requests may have to wait for their searches. It gets at least this many
 # seconds to finish its own search, even if its caller asked for a shorter wait.
-_LEAST_WAIT_SECONDS = 1.0
+_MIN_SEARCH_SECONDS = 1.0
 # Timeout in seconds for telling a client that its request was cancelled. Only a client that has stopped reading from
 # its connection takes this long.
 _CANCEL_REPORT_TIMEOUT_SECONDS = 1.0
@@ -99,25 +99,25 @@ class ClaimCoordinator:
 
     def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
         self._agent = agent
-        self.owners: OwnerClient = OwnerClient(agent, run_call, start_task)
-        self.cancelled_workers: CancelledWorkers = CancelledWorkers(self.owners)
+        self.node_client: NodeClient = NodeClient(agent, run_call, start_task)
+        self.cancelled_workers: CancelledWorkers = CancelledWorkers(self.node_client)
         self.signals: ClaimSignals = ClaimSignals()
-        self.waitlist: Waitlist = Waitlist(self.owners, self.signals, self._could_ever_fit)
-        self._pending_searches = PendingSearches(self.owners)
+        self.waitlist: Waitlist = Waitlist(self.node_client, self.signals, self._could_ever_fit)
+        self._pending_searches = PendingSearches(self.node_client)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
         """The requests that are searching for a node before they resort to the wait queue.
 
         Each value holds one set of identical requests.
         """
-        self._ages: dict[int, deque[tuple[float, float]]] = {}
+        self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
         The entries are in increasing order of both times, so the first entry is the wait that began earliest.
         """
         self._grants: dict[tuple[int, str], _GrantRecord] = {}
         """Recently granted claims, by uid and claim id, oldest first. They are used to answer repeated requests."""
-        self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
+        self._request_locks: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """One lock for each uid and claim id, so that a repeated request waits until the original has finished."""
         self._cancel_reports: dict[tuple[int, str], Callable[[], Awaitable[None]] | None] = {}
         """For each running request, the callback that reports a cancellation to its client, by uid and claim id."""
@@ -125,7 +125,7 @@ class ClaimCoordinator:
     def renewals_for_node(self, node_id: str) -> NodeRenewals:
         """Returns the object that sends all of this agent's lease renewals to a node, and creates it if needed."""
         if (renewals := self._renewals.get(node_id)) is None:
-            renewals = self._renewals[node_id] = NodeRenewals(self.owners, node_id)
+            renewals = self._renewals[node_id] = NodeRenewals(self.node_client, node_id)
         return renewals
 
     def cancellable_requests(self) -> Iterator[WaitingRequest]:
@@ -133,12 +133,12 @@ class ClaimCoordinator:
         yield from self.waitlist.waiting_requests()
         yield from self._pending_searches.waiting_requests()
 
-    def cancel(self, waiting: WaitingRequest) -> None:
+    def cancel(self, request: WaitingRequest) -> None:
         """Cancels a request that is in the wait queue, or that is still searching for free capacity."""
-        if waiting.wait_group_id:
-            self.waitlist.cancel(waiting)
+        if request.wait_group_id:
+            self.waitlist.cancel(request)
         else:
-            self._pending_searches.cancel(waiting)
+            self._pending_searches.cancel(request)
 
     async def cancel_and_report(self, request: WaitingRequest) -> None:
         """Cancels a waiting request, and returns when the request's client has been told about the cancellation.
@@ -157,7 +157,7 @@ class ClaimCoordinator:
 
         Repeating a request with the same claim id returns the same claims.
         """
-        if wait.seconds or not self.cancelled_workers.stopping_for(request.caller):
+        if wait.seconds or not self.cancelled_workers.stopping_workers_of_user(request.caller):
             return await self._reserve_once(request, wait)
 
         # The user has just cancelled workers, which may still hold the resources that this request needs. So retry the
@@ -168,7 +168,7 @@ class ClaimCoordinator:
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
             if outcome.claims:
                 return None
-            idle_capacity = await ClaimSearch(self.owners, request).capacity_if_idle()
+            idle_capacity = await ClaimSearch(self.node_client, request).capacity_if_idle()
             return NeededCapacity(idle_capacity, request.task.requirement, request.shape)
 
         outcome, blocking_workers = await self.cancelled_workers.retry_as_workers_stop(
@@ -189,8 +189,8 @@ class ClaimCoordinator:
         key = (request.caller.uid, request.claim_id)
         arrived_at = trio.current_time()
         # Make a repeated request wait until the original request with the same claim id has finished.
-        async with self._running.setdefault(key, trio.Lock()):
-            waiting_since = await self._wait_start_time(request, arrived_at, wait)
+        async with self._request_locks.setdefault(key, trio.Lock()):
+            waiting_since = await self._determine_wait_start_time(request, arrived_at, wait)
             waiter = Waiter(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
             self._cancel_reports[key] = wait.report_cancel
             try:
@@ -207,7 +207,7 @@ class ClaimCoordinator:
                 # there are too many.
                 parts_by_node_id = [(part.node.node_id, part[1:]) for part in outcome.parts]
                 self._grants[key] = _GrantRecord(request.amounts, request.claim_ids, parts_by_node_id)
-                if len(self._grants) > _MAX_GRANTS:
+                if len(self._grants) > _MAX_REMEMBERED_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
                 # Remember the id, so that a later lookup reports it as ended rather than unknown.
@@ -220,9 +220,11 @@ class ClaimCoordinator:
         Nothing is claimed. A request for a single claim is not checked.
         """
         await self.wait_for_discovery()
-        return await ClaimSearch(self.owners, request).check_group_fits() if request.copies > 1 else ReserveOutcome()
+        return (
+            await ClaimSearch(self.node_client, request).check_group_fits() if request.copies > 1 else ReserveOutcome()
+        )
 
-    async def _wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
+    async def _determine_wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
         The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue. So
@@ -286,7 +288,7 @@ class ClaimCoordinator:
         # A burst is the set of identical requests that are searching at the same time.
         burst = self._bursts.get(request.wait_group_key)
         if burst is None:
-            burst = self._bursts[request.wait_group_key] = SearchBurst(self.owners, self.waitlist)
+            burst = self._bursts[request.wait_group_key] = SearchBurst(self.node_client, self.waitlist)
         # A request with no identical request ahead of it always completes its search, however short its allowed wait.
         deadline = math.inf
         if burst.size or self.waitlist.has_identical_waiter(request):
@@ -300,12 +302,12 @@ class ClaimCoordinator:
                 return None
             # Leave enough time for one search, even if the caller asked for a shorter wait.
             gpu_driver_wait_s = max_driver_wait_seconds(self._agent.view, request.task.demand, wait.driver_seconds)
-            deadline = started_at + max(wait.seconds, _LEAST_WAIT_SECONDS + gpu_driver_wait_s)
+            deadline = started_at + max(wait.seconds, _MIN_SEARCH_SECONDS + gpu_driver_wait_s)
 
         async def search_once(request_to_search: ReserveRequest) -> ReserveOutcome | None:
             return await self._search_within_concurrency_limit(request, wait, trio.current_time(), request_to_search)
 
-        return await burst.search(request, waiter.since, deadline, search_once)
+        return await burst.search_in_arrival_order(request, waiter.since, deadline, search_once)
 
     async def _search_within_concurrency_limit(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, request_to_search: ReserveRequest
@@ -316,13 +318,13 @@ class ClaimCoordinator:
         it may exclude some nodes.
         """
         named_node_id = request.named_node[1] if request.named_node else ""
-        user_queue = self.owners.user_request_queue(request.caller, named_node_id)
+        user_queue = self.node_client.user_request_queue(request.caller, named_node_id)
         may_wait = bool(wait.seconds)
         async with user_queue.acquire_slot(waits=may_wait) as queued_s:
             # Do not count the time spent behind the user's other requests, and leave time to clean up after a timeout.
             deadline = started_at + queued_s + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS
             driver_wait = SlowDriverWait(deadline, wait.driver_seconds)
-            outcome = await self._search(request_to_search, driver_wait, waits=may_wait)
+            outcome = await self._search_without_queueing(request_to_search, driver_wait, waits=may_wait)
         was_granted_before = (request.caller.uid, request.claim_id) in self._grants
         if outcome.claims or was_granted_before or not may_wait:
             return outcome
@@ -331,13 +333,15 @@ class ClaimCoordinator:
             return None
         return outcome
 
-    async def _search(self, request: ReserveRequest, driver_wait: SlowDriverWait, *, waits: bool) -> ReserveOutcome:
+    async def _search_without_queueing(
+        self, request: ReserveRequest, driver_wait: SlowDriverWait, *, waits: bool
+    ) -> ReserveOutcome:
         """Searches for nodes that grant the request, without queueing.
 
         If this agent has just started and finds no node to ask, a request that will not wait for capacity searches a
         second time, after the agent has had time to discover the other nodes.
         """
-        search, key = ClaimSearch(self.owners, request, driver_wait), (request.caller.uid, request.claim_id)
+        search, key = ClaimSearch(self.node_client, request, driver_wait), (request.caller.uid, request.claim_id)
         outcome = await self._search_until_deadline(search, key, driver_wait)
         if not (outcome.claims or outcome.refusals or waits) and self.is_discovering_nodes:
             await self.wait_for_discovery()
@@ -351,8 +355,8 @@ class ClaimCoordinator:
 
     def _recent_waits(self, uid: int) -> deque[tuple[float, float]]:
         """Returns the (start, end) times of the user's recently ended waits for capacity, after dropping older ones."""
-        waits = self._ages.setdefault(uid, deque())
-        while waits and waits[0][1] < trio.current_time() - _AGE_SECONDS:
+        waits = self._ended_waits_by_uid.setdefault(uid, deque())
+        while waits and waits[0][1] < trio.current_time() - _REMEMBER_WAIT_SECONDS:
             waits.popleft()
         return waits
 
@@ -372,11 +376,11 @@ class ClaimCoordinator:
         """
         await self.wait_for_discovery()
         replies = await call_nodes(
-            self.owners, nodes_with_claims(self.owners), "claims", request.caller, claim_id=request.claim_id
+            self.node_client, nodes_with_claims(self.node_client), "claims", request.caller, claim_id=request.claim_id
         )
         own_claim_keys = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
-        rows = (row for answer in replies.answers for row in answer["claims"] if not is_stopping(row))
-        await self.owners.release_claims(
+        rows = (row for answer in replies.answers for row in answer["claims"] if not is_claim_stopping(row))
+        await self.node_client.release_claims(
             [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own_claim_keys], request.caller
         )
 
@@ -423,8 +427,8 @@ class ClaimCoordinator:
             if node.state.is_gone:
                 continue
             try:
-                await self.owners.releases.flush_pending(node.node_id, *earlier_grant.claim_ids)
-                answer = await self.owners.call_node(node.node_id, "claims", {}, request.caller)
+                await self.node_client.releases.send_pending_releases(node.node_id, *earlier_grant.claim_ids)
+                answer = await self.node_client.call_node(node.node_id, "claims", {}, request.caller)
             except ShoalError as error:
                 silent_names = (node.name,) if isinstance(error, TryAgain) else ()
                 return ReserveOutcome(refusals=(NodeRefusal(node, error.message),), silent=silent_names, gave_up=True)
@@ -432,7 +436,7 @@ class ClaimCoordinator:
             existing_ids |= {
                 claim["claim_id"]
                 for claim in answer["claims"]
-                if not is_stopping(claim) and (claim["holder"], claim["uid"]) == (self._agent.node_id, uid)
+                if not is_claim_stopping(claim) and (claim["holder"], claim["uid"]) == (self._agent.node_id, uid)
             }
         if not existing_ids.issuperset(earlier_grant.claim_ids):
             del self._grants[uid_and_claim_id]
@@ -446,7 +450,7 @@ class ClaimCoordinator:
 
     async def _could_ever_fit(self, request: ReserveRequest) -> bool:
         """Returns False if waiting is pointless, because no known node can ever fit the request."""
-        search = ClaimSearch(self.owners, request)
+        search = ClaimSearch(self.node_client, request)
         if self.is_discovering_nodes:
             return True
         if await search.place_task(lambda decision, _: refusal_verdict(decision)) is not Verdict.INFEASIBLE:

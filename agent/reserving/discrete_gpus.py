@@ -21,7 +21,7 @@ from ...placement.real_gpu_wait import (
 )
 from ..callers.caller import Caller
 from ..errors import ShoalError
-from .owner_client import OwnerClient, run_concurrently
+from .owner_client import NodeClient, run_concurrently
 from .request import ReserveRequest
 from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 
@@ -29,7 +29,7 @@ from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 _WORKER_GPUS_CACHE_KEY = "the GPUs of workers"
 
 
-async def allow_integrated_if_too_few_gpus(node_client: OwnerClient, request: ReserveRequest) -> ReserveRequest:
+async def allow_integrated_if_too_few_gpus(node_client: NodeClient, request: ReserveRequest) -> ReserveRequest:
     """Lets a request for several claims use integrated graphics, if there are too few discrete GPUs for all of them."""
     shape = request.shape
     # Both lists below have one item for the task's own requirement, followed by one for each fallback requirement.
@@ -50,7 +50,7 @@ async def allow_integrated_if_too_few_gpus(node_client: OwnerClient, request: Re
 
 
 async def restrict_to_discrete_gpus(
-    node_client: OwnerClient, request: ReserveRequest, wait_for_discovery: Callable[[], Awaitable[None]]
+    node_client: NodeClient, request: ReserveRequest, wait_for_discovery: Callable[[], Awaitable[None]]
 ) -> ReserveRequest:
     """Returns the request to put in the wait queue, restricted to discrete GPUs if discrete GPUs could serve it.
 
@@ -62,7 +62,7 @@ async def restrict_to_discrete_gpus(
     return _without_integrated_gpus(request) if await _should_exclude_integrated_gpus(node_client, request) else request
 
 
-def _may_get_integrated_gpu(node_client: OwnerClient, request: ReserveRequest) -> bool:
+def _may_get_integrated_gpu(node_client: NodeClient, request: ReserveRequest) -> bool:
     return may_get_integrated_graphics(node_client.agent.view, request.task, request.options.fallbacks)
 
 
@@ -73,7 +73,7 @@ def _without_integrated_gpus(request: ReserveRequest) -> ReserveRequest:
     return attrs.evolve(request, task=task, options=options, excludes_integrated_gpus=True)
 
 
-async def is_gpu_choice_outdated(node_client: OwnerClient, request: ReserveRequest) -> bool:
+async def is_gpu_choice_outdated(node_client: NodeClient, request: ReserveRequest) -> bool:
     """Returns True if the cluster has changed so that a waiting request's choice of GPU type is out of date.
 
     Whether the request may use integrated graphics was decided when the request was built, and depends on whether
@@ -89,7 +89,7 @@ async def is_gpu_choice_outdated(node_client: OwnerClient, request: ReserveReque
     return await _should_exclude_integrated_gpus(node_client, request) != request.excludes_integrated_gpus
 
 
-async def _should_exclude_integrated_gpus(node_client: OwnerClient, request: ReserveRequest) -> bool:
+async def _should_exclude_integrated_gpus(node_client: NodeClient, request: ReserveRequest) -> bool:
     """Returns True if a waiting request should not take integrated graphics, because discrete GPUs could serve it.
 
     GPUs that long-running workers hold do not count, because those GPUs may never become free.
@@ -129,7 +129,7 @@ async def _should_exclude_integrated_gpus(node_client: OwnerClient, request: Res
     return fits_beside_workers(capacity, worker_gpus, request.shape)
 
 
-async def _gpus_held_by_workers(node_client: OwnerClient, node: NodeRecord, caller: Caller) -> list[int]:
+async def _gpus_held_by_workers(node_client: NodeClient, node: NodeRecord, caller: Caller) -> list[int]:
     """Asks a node which of its GPUs are held by workers. The answer is cached until the node's known state changes."""
     if _WORKER_GPUS_CACHE_KEY not in node.derived:
         claims = (await node_client.call_node(node.node_id, "claims", {}, caller))["claims"]

@@ -19,13 +19,13 @@ from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.select import Decision
 from ...placement.rules.situation import Situation
-from .owner_client import OwnerClient
+from .owner_client import NodeClient
 from .request import ReserveRequest
 from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 
 
 async def restrict_to_fastest_run_mode(
-    node_client: OwnerClient, request: ReserveRequest, *, waits: bool
+    node_client: NodeClient, request: ReserveRequest, *, waits: bool
 ) -> ReserveRequest:
     """Returns the request, restricted to the fastest run mode in which its model fits: GPU, offloaded or CPU.
 

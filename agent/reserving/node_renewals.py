@@ -21,12 +21,12 @@ from ..callers.caller import Caller, Level
 from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error
 from ..log import Log
 from ..protocol.frames import Answer
-from .owner_client import OwnerClient
+from .owner_client import NodeClient
 
 log: Log = Log("shoal.api")
 
 # The first release that supports the call `renew_many`. An older node is sent one `renew` call for each claim.
-_FIRST_RELEASE = "0.8.0"
+_FIRST_RELEASE_WITH_BATCHES = "0.8.0"
 # Maximum number of lease renewals in one call. This many still fit into one message when every claim id and secret has
 # the maximum length.
 MAX_RENEWALS_PER_CALL = 80
@@ -35,7 +35,7 @@ MAX_RENEWALS_PER_CALL = 80
 _EARLY_RENEWAL_FRACTION = 0.25
 # The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
 # claims accumulate during that wait, and are then renewed together in one call.
-_FIRST_SECONDS = 0.5
+_FIRST_RENEWAL_DELAY_SECONDS = 0.5
 # A renewal call that gets no answer counts towards the limit on concurrent calls to its node for at least this many
 # seconds. This limits the rate of retries to a node that is down.
 _MIN_FAILED_CALL_SECONDS = 0.1
@@ -44,7 +44,7 @@ _NODE_BEHIND_SECONDS = 0.5
 # This agent counts as overloaded if the renewal timer fires this many seconds late.
 _AGENT_BEHIND_SECONDS = 0.5
 # Seconds for which new requests are paused after a node or this agent was found to be overloaded.
-_PAUSE_SECONDS = 0.5
+_OVERLOAD_PAUSE_SECONDS = 0.5
 # The identity under which this agent calls `renew_many`. The admin level gives users no extra rights, because the node
 # checks each renewal in the call against the access level of the user that the renewal is for.
 _AGENT_CALLER = Caller(-1, frozenset(), Level.ADMIN)
@@ -88,17 +88,17 @@ class ScheduledLease:
 class NodeRenewals:
     """Sends the scheduled lease renewals to one node, in a task that runs while any renewal is scheduled."""
 
-    def __init__(self, node_client: OwnerClient, node_id: str) -> None:
-        self._owners = node_client
+    def __init__(self, node_client: NodeClient, node_id: str) -> None:
+        self._node_client = node_client
         self._node_id = node_id
         self._queue = node_client.node_call_queue(node_id)
-        self._planned: set[ScheduledLease] = set()
+        self._scheduled_leases: set[ScheduledLease] = set()
         self._is_running = False
         self._sleep = trio.CancelScope()
         """The cancel scope in which the renewal task sleeps. Its deadline is the time at which a renewal is due."""
-        self._turn: trio.Event | None = None
+        self._queued_call: trio.Event | None = None
         """While a renewal call is queued behind other calls to the node, the event that lets that call start."""
-        self._calls = 0
+        self._calls_in_progress = 0
 
     def schedule_renewal(self, lease: ScheduledLease, delay_s: float) -> None:
         """Schedules the next renewal of `lease` for `delay_s` seconds from now.
@@ -110,40 +110,40 @@ class NodeRenewals:
         if lease.is_signalled:
             # Renew at once. If a renewal call is queued behind other calls to the node, let it go first.
             lease.earliest_at = lease.due_at = now
-            if self._turn is not None:
-                self._queue.move_to_front(self._turn)
+            if self._queued_call is not None:
+                self._queue.move_to_front(self._queued_call)
         elif lease.awaits_first_renewal:
             # If another renewal call is in progress, wait briefly, so that several new claims can share the next call.
             lease.earliest_at = now
-            lease.due_at = now + (_FIRST_SECONDS if self._calls else 0)
+            lease.due_at = now + (_FIRST_RENEWAL_DELAY_SECONDS if self._calls_in_progress else 0)
         else:
             lease.earliest_at = now + delay_s * (1 - _EARLY_RENEWAL_FRACTION)
             lease.due_at = now + delay_s
-        self._planned.add(lease)
+        self._scheduled_leases.add(lease)
         self._wake_no_later_than(lease.due_at)
         if not self._is_running:
             self._is_running = True
-            self._owners.start_task(self._run)
+            self._node_client.start_task(self._run_renewal_loop)
 
     def cancel_renewal(self, lease: ScheduledLease) -> None:
-        self._planned.discard(lease)
+        self._scheduled_leases.discard(lease)
 
     def _wake_no_later_than(self, time: float) -> None:
         self._sleep.deadline = min(self._sleep.deadline, time)
 
     @trio.lowlevel.enable_ki_protection
-    async def _run(self) -> None:
+    async def _run_renewal_loop(self) -> None:
         """Starts renewal calls to the node as leases become due, until no renewal is scheduled any more."""
-        while self._planned:
+        while self._scheduled_leases:
             # 1. Sleep until a renewal is due. Scheduling an earlier renewal shortens this sleep.
             sleep_began_at = trio.current_time()
-            with trio.CancelScope(deadline=min(lease.due_at for lease in self._planned)) as self._sleep:
+            with trio.CancelScope(deadline=min(lease.due_at for lease in self._scheduled_leases)) as self._sleep:
                 await trio.sleep_forever()
 
             # 2. Waking up much too late means that this agent is overloaded. Pause new requests for resources then.
             now = trio.current_time()
             if now > max(sleep_began_at, self._sleep.deadline) + _AGENT_BEHIND_SECONDS:
-                self._owners.overloaded_until = now + _PAUSE_SECONDS
+                self._node_client.overloaded_until = now + _OVERLOAD_PAUSE_SECONDS
             due_leases = self._due_leases()
             if not due_leases:
                 continue
@@ -151,9 +151,9 @@ class NodeRenewals:
             # 3. Wait until the limit on concurrent calls to the node allows another call. Choose which renewals to send
             # only after that wait, because more renewals may have become due.
             with contextlib.ExitStack() as call_slot:
-                self._turn = call_slot.enter_context(self._queue.enqueue(due_leases[0].deadline))
-                await self._turn.wait()
-                self._turn = None
+                self._queued_call = call_slot.enter_context(self._queue.enqueue(due_leases[0].deadline))
+                await self._queued_call.wait()
+                self._queued_call = None
                 if due_leases := self._due_leases():
                     # Pass the slot on to the task that makes the call. That task frees the slot.
                     self._start_renewal_call(due_leases, call_slot.pop_all())
@@ -162,25 +162,27 @@ class NodeRenewals:
     def _due_leases(self) -> list[ScheduledLease]:
         """Returns the renewals that are due, the most urgent first."""
         now = trio.current_time()
-        return sorted((lease for lease in self._planned if lease.due_at <= now), key=lambda lease: lease.deadline)
+        return sorted(
+            (lease for lease in self._scheduled_leases if lease.due_at <= now), key=lambda lease: lease.deadline
+        )
 
     def _start_renewal_call(self, due_leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack) -> None:
         """Starts a call for the most urgent renewal, together with all renewals that can be sent in the same call."""
-        node = self._owners.agent.record_of(self._node_id)
+        node = self._node_client.agent.record_of(self._node_id)
         now = trio.current_time()
         leases = [due_leases[0]]
         is_batch = _can_renew_in_batch(due_leases[0], node)
         if is_batch:
             # Fill the call with the other due leases, and then with leases that will be due soon.
-            almost_due = (lease for lease in self._planned if lease.earliest_at <= now < lease.due_at)
+            almost_due = (lease for lease in self._scheduled_leases if lease.earliest_at <= now < lease.due_at)
             batchable = (lease for lease in chain(due_leases, almost_due) if _can_renew_in_batch(lease, node))
             leases = list(islice(batchable, MAX_RENEWALS_PER_CALL))
         for lease in leases:
-            self._planned.remove(lease)
+            self._scheduled_leases.remove(lease)
             lease.is_signalled = False
-        self._calls += 1
+        self._calls_in_progress += 1
         queued_s = now - min(lease.due_at for lease in due_leases)
-        self._owners.start_task(partial(self._send_renewals, leases, call_slot, queued_s, is_batch=is_batch))
+        self._node_client.start_task(partial(self._send_renewals, leases, call_slot, queued_s, is_batch=is_batch))
 
     @trio.lowlevel.enable_ki_protection
     async def _send_renewals(
@@ -201,24 +203,26 @@ class NodeRenewals:
                     outcomes += await (self._renew_batch(unanswered) if is_batch else self._renew_single(unanswered[0]))
                 if queued_s > _NODE_BEHIND_SECONDS:
                     # The node answers, but cannot keep up. Pause new requests for its resources.
-                    self._owners.node_overloaded_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
+                    self._node_client.node_overloaded_until[self._node_id] = (
+                        trio.current_time() + _OVERLOAD_PAUSE_SECONDS
+                    )
             except Exception as error:  # noqa: BLE001 - a failed call must not end the agent
                 outcomes += [_as_shoal_error(error)] * (len(leases) - len(outcomes))
                 if isinstance(error, TryAgain):
                     # Keep the slot a little longer, to limit the rate of retries to a node that is down.
                     await trio.sleep_until(sent_at + _MIN_FAILED_CALL_SECONDS)
-        self._calls -= 1
+        self._calls_in_progress -= 1
         for lease, outcome in zip(leases, outcomes, strict=True):
             if lease.on_result is not None:
                 lease.on_result(lease, outcome, sent_at)
         # The first renewals of new claims were delayed while this call was in progress. Make them due now.
-        for lease in self._planned:
+        for lease in self._scheduled_leases:
             if lease.awaits_first_renewal:
                 lease.due_at = min(lease.due_at, trio.current_time())
                 self._wake_no_later_than(lease.due_at)
 
     async def _renew_single(self, lease: ScheduledLease) -> list[Answer | ShoalError]:
-        return [await self._owners.call_node(self._node_id, "renew", lease.arguments, lease.caller)]
+        return [await self._node_client.call_node(self._node_id, "renew", lease.arguments, lease.caller)]
 
     async def _renew_batch(self, leases: Sequence[ScheduledLease]) -> list[Answer | ShoalError]:
         """Renews several leases in one call, and returns their outcomes in order.
@@ -234,13 +238,13 @@ class NodeRenewals:
             }
             for lease in leases
         ]
-        answer = await self._owners.call_node(self._node_id, "renew_many", {"renewals": renewals}, _AGENT_CALLER)
+        answer = await self._node_client.call_node(self._node_id, "renew_many", {"renewals": renewals}, _AGENT_CALLER)
         common, rows = answer["common"], answer["rows"][: len(renewals)]
         return [Refused(row["refused"]) if "refused" in row else common | row for row in rows]
 
 
 def _can_renew_in_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
-    if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
+    if node is None or not node.version or is_older(node.version, _FIRST_RELEASE_WITH_BATCHES):
         return False
     # `gpu_owners` are other nodes that manage this node's GPUs. This node may have forwarded a new claim to one of
     # them. The node forwards `renew` too, and the answer says which node has the claim, but it does not forward

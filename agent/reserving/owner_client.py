@@ -87,7 +87,7 @@ class NodeSuspected(TryAgain):
     """
 
 
-class OwnerClient:
+class NodeClient:
     """Makes this agent's calls to the agents of the nodes: to claim resources, release them, and queue for them."""
 
     def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
@@ -101,10 +101,10 @@ class OwnerClient:
         """Until this time, all new requests wait, because this agent is late in renewing the leases of its claims."""
         self.node_overloaded_until: dict[str, float] = {}
         """By node id, the time until which new requests for that node wait, because it answers renewals too slowly."""
-        self._queues: WeakValueDictionary[str, NodeCallQueue] = WeakValueDictionary()
-        self._requests: WeakValueDictionary[tuple[int, str], UserRequestQueue] = WeakValueDictionary()
-        self._run = run_call
-        self._watched: dict[trio.CancelScope, tuple[str, float]] = {}
+        self._node_call_queues: WeakValueDictionary[str, NodeCallQueue] = WeakValueDictionary()
+        self._user_request_queues: WeakValueDictionary[tuple[int, str], UserRequestQueue] = WeakValueDictionary()
+        self._run_call = run_call
+        self._watched_calls: dict[trio.CancelScope, tuple[str, float]] = {}
         """For each running `cancel_if_suspected` block: the id of its node, and when to check that node next."""
         self._is_watching = False
         """True while the background task runs that cancels calls to nodes which gossip no longer reports as alive."""
@@ -115,32 +115,34 @@ class OwnerClient:
         `node_id` is the node that the request asks for explicitly, or "" if any node will do. Each such node has a
         separate queue, so that a node that hangs does not delay requests for other nodes.
         """
-        if (queue := self._requests.get((caller.uid, node_id))) is None:
-            queue = self._requests[caller.uid, node_id] = UserRequestQueue(partial(self._paused_until, node_id))
+        if (queue := self._user_request_queues.get((caller.uid, node_id))) is None:
+            queue = self._user_request_queues[caller.uid, node_id] = UserRequestQueue(
+                partial(self._new_requests_paused_until, node_id)
+            )
         return queue
 
-    def _paused_until(self, node_id: str) -> float:
+    def _new_requests_paused_until(self, node_id: str) -> float:
         """Returns the time until which new requests for the node must wait, because it or this agent is overloaded."""
         return max(self.overloaded_until, self.node_overloaded_until.get(node_id, -math.inf))
 
     def node_call_queue(self, node_id: str) -> NodeCallQueue:
         """Returns the queue that limits how many renewal and release calls to a node run at once."""
-        return self._queues.setdefault(node_id, NodeCallQueue())
+        return self._node_call_queues.setdefault(node_id, NodeCallQueue())
 
-    async def call_node(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
+    async def call_node(self, node_id: str, call_name: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Makes an API call to a node's agent, and returns the answer.
 
         Raises the error that the agent reports, or TryAgain if there is no answer within `NODE_TIMEOUT_SECONDS`.
         """
         with trio.move_on_after(NODE_TIMEOUT_SECONDS):
-            return await self._run(call, {**arguments, "node": node_id}, caller)
+            return await self._run_call(call_name, {**arguments, "node": node_id}, caller)
         raise TryAgain(_NO_ANSWER)
 
     @contextlib.contextmanager
     def cancel_if_suspected(self, node_id: str) -> Generator[None]:
         """Cancels the `with` block and raises `NodeSuspected` if gossip no longer reports the node as alive."""
         scope = trio.CancelScope()
-        self._watched[scope] = node_id, trio.current_time() + _SUSPICION_POLL_SECONDS
+        self._watched_calls[scope] = node_id, trio.current_time() + _SUSPICION_POLL_SECONDS
         if not self._is_watching:
             self._is_watching = True
             self.start_task(self._cancel_calls_to_suspected_nodes)
@@ -148,7 +150,7 @@ class OwnerClient:
             with scope:
                 yield
         finally:
-            del self._watched[scope]
+            del self._watched_calls[scope]
         if scope.cancelled_caught:
             raise NodeSuspected("no answer, and the node is suspected of having failed")
 
@@ -159,12 +161,12 @@ class OwnerClient:
         Polling is cheaper than subscribing to changes. With a subscriber, the agent would have to decode every gossiped
         update of every node as soon as it arrives.
         """
-        while self._watched:
-            await trio.sleep_until(min(check_at for _, check_at in self._watched.values()))
+        while self._watched_calls:
+            await trio.sleep_until(min(check_at for _, check_at in self._watched_calls.values()))
             now = trio.current_time()
-            for call_scope, (node_id, check_at) in self._watched.items():
+            for call_scope, (node_id, check_at) in self._watched_calls.items():
                 if check_at <= now:
-                    self._watched[call_scope] = node_id, now + _SUSPICION_POLL_SECONDS
+                    self._watched_calls[call_scope] = node_id, now + _SUSPICION_POLL_SECONDS
                     if not is_alive(self.agent.record_of(node_id)):
                         call_scope.cancel()
         self._is_watching = False
@@ -191,7 +193,7 @@ class OwnerClient:
         if may_pause and not await self._wait_for_node_to_catch_up(node_id):
             return "the node is overloaded, and the renewals of its claims are behind"
 
-        arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
+        arguments = {**self.build_resource_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
         arguments["generation"] = part.node.generation
         if hold:
             arguments["hold"] = True
@@ -243,7 +245,7 @@ class OwnerClient:
             return True
         return False
 
-    async def update_ticket(
+    async def update_wait_queue_entry(
         self, request: ReserveRequest, part: CopiesOnNode, summary: WaitGroupSummary | None
     ) -> TicketStatus:
         """Creates or renews a ticket: the entry for a set of identical requests in the wait queue of `part.node`.
@@ -255,7 +257,7 @@ class OwnerClient:
         node = part.node
         # Send only the claim options that apply to a ticket, and that the node's release of shoal understands.
         claim_options = drop_options_newer_than(node.version, select_claim_options_for_call("ticket", request.terms))
-        arguments = {**self.demand_arguments(request, part), **claim_options, "ticket": request.ticket}
+        arguments = {**self.build_resource_arguments(request, part), **claim_options, "ticket": request.ticket}
         if summary is not None and node.is_before_0_3:
             arguments |= _queue_entry_arguments_for_release_0_2(summary)
         elif summary is not None:
@@ -270,7 +272,7 @@ class OwnerClient:
         except ValueRefused as error:
             raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
 
-    def demand_arguments(self, request: ReserveRequest, part: CopiesOnNode) -> dict[str, Any]:
+    def build_resource_arguments(self, request: ReserveRequest, part: CopiesOnNode) -> dict[str, Any]:
         """Returns the call arguments that say which resources the request needs, and what it requires of the node.
 
         If the request needs only memory and whole GPUs, even a node that runs shoal 0.1 understands these arguments.
@@ -299,7 +301,7 @@ class OwnerClient:
 
         with trio.move_on_after(CLEANUP_TIMEOUT_SECONDS, shield=True):
             await run_concurrently(grants, self.releases.send_release)
-        for grant in filter(self.releases.is_pending, grants):
+        for grant in filter(self.releases.is_release_pending, grants):
             self.start_task(partial(release_later, grant))
 
     async def retry_if_released(
@@ -314,10 +316,10 @@ class OwnerClient:
         is requesting it. Without the retry, the second caller would get a claim that is about to end.
         """
         while True:
-            release_count_before = self.releases.begun_count
+            release_count_before = self.releases.marked_count
             result = await request_claims()
             claims = claims_of(result)
-            released_meanwhile = self.releases.begun_since(release_count_before)
+            released_meanwhile = self.releases.claims_marked_for_release_since(release_count_before)
             if released_meanwhile.isdisjoint(GrantKey.from_claim(claim, caller) for claim in claims):
                 return result
             await self.release_claims(claims, caller)

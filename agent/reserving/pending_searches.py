@@ -12,7 +12,7 @@ from typing import NamedTuple
 import trio
 
 from ...placement.resources.demand import Demand
-from .owner_client import OwnerClient
+from .owner_client import NodeClient
 from .request import ReserveOutcome, ReserveRequest
 from .waiters import Waiter
 from .waitlist import CANCELLED, WaitingRequest
@@ -27,8 +27,8 @@ class _PendingSearch(NamedTuple):
 class PendingSearches:
     """The requests at this agent that are still searching for a node. They can be listed and cancelled."""
 
-    def __init__(self, node_client: OwnerClient) -> None:
-        self._owners = node_client
+    def __init__(self, node_client: NodeClient) -> None:
+        self._node_client = node_client
         self._entries: dict[tuple[int, str], _PendingSearch] = {}
         """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 
@@ -52,7 +52,7 @@ class PendingSearches:
             return outcome
         if outcome is not None and outcome.claims:
             # The search got claims before it noticed the cancellation, so release them.
-            await self._owners.release_claims(outcome.claims, request.caller)
+            await self._node_client.release_claims(outcome.claims, request.caller)
         return CANCELLED
 
     def waiting_requests(self) -> Iterator[WaitingRequest]:
@@ -72,6 +72,6 @@ class PendingSearches:
                 estimate=None,
             )
 
-    def cancel(self, waiting: WaitingRequest) -> None:
-        if (entry := self._entries.get((waiting.caller.uid, waiting.claim_id))) is not None:
+    def cancel(self, request: WaitingRequest) -> None:
+        if (entry := self._entries.get((request.caller.uid, request.claim_id))) is not None:
             entry.scope.cancel()

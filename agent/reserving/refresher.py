@@ -5,7 +5,7 @@ that was released just before the request arrived. Instead, a node's answer is s
 before the node was asked. So when many callers poll a full cluster, the rate limit makes them wait for a shared round,
 but does not give them older data.
 
-Other modules use this class through `OwnerClient`.
+Other modules use this class through `NodeClient`.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class ViewRefresher:
     """
 
     def __init__(self, probe_nodes: Callable[[Sequence[NodeRecord]], Awaitable[RefreshResult]]) -> None:
-        self._ask = probe_nodes
+        self._probe_nodes = probe_nodes
         self._rounds: deque[_RefreshRound] = deque(maxlen=_MAX_ROUNDS)
         self._next_round_at = 0.0
         """The earliest time at which the rate limit allows the next batch of nodes to be asked."""
@@ -114,5 +114,5 @@ class ViewRefresher:
             if shared_round.result is None:
                 await trio.sleep_until(shared_round.at)
                 shared_round.number, self.rounds_begun = self.rounds_begun, self.rounds_begun + 1
-                shared_round.result = await self._ask(list(shared_round.nodes.values()))
+                shared_round.result = await self._probe_nodes(list(shared_round.nodes.values()))
             return shared_round.result

@@ -23,7 +23,7 @@ from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch
 from ..errors import ShoalError
-from .owner_client import OwnerClient, is_alive, retry_until_answered
+from .owner_client import NodeClient, is_alive, retry_until_answered
 from .request import MAX_SILENT_NODES_SHOWN, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
 
@@ -31,8 +31,8 @@ from .search import ClaimSearch
 # the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
 # A search gives up on a node after a certain number of periodic checks have found its claim request unanswered. That
-# number starts at `_FIRST_PATIENCE`, and grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
-_FIRST_PATIENCE = 4
+# number starts at `_INITIAL_POLL_LIMIT`, and grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
+_INITIAL_POLL_LIMIT = 4
 _MAX_POLL_LIMIT = 16
 # After a request has given up on this many slow nodes, it stops trying nodes one by one and joins the wait queue, which
 # asks all nodes at once.
@@ -51,16 +51,16 @@ class _WatchedSearch:
     """
 
     request: ReserveRequest
-    left: set[str]
+    abandoned_node_ids: set[str]
     watch: ClaimWatch
 
 
 class StalledSearchWatchdog:
     """Watches identical requests that search at the same time, and restarts searches stuck on an unresponsive node."""
 
-    def __init__(self, node_client: OwnerClient) -> None:
-        self._owners = node_client
-        self._requests = 0
+    def __init__(self, node_client: NodeClient) -> None:
+        self._node_client = node_client
+        self._request_count = 0
         """The number of identical requests that are currently searching for a node, or waiting to search.
 
         If there is only one request, a slow node delays no other request. The single request may then still try the
@@ -68,17 +68,17 @@ class StalledSearchWatchdog:
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
-        self._patience = _FIRST_PATIENCE
+        self._poll_limit = _INITIAL_POLL_LIMIT
         """The number of periodic checks after which an unanswered request for a claim counts as stalled."""
-        self._avoided: set[str] = set()
+        self._avoided_node_ids: set[str] = set()
         """The ids of the nodes to avoid: each left a claim unanswered, and has not answered a probe since."""
 
     def set_request_count(self, count: int) -> None:
         """Records how many identical requests are in progress. Starts to watch for stalls if there are several."""
-        self._requests = count
+        self._request_count = count
         if count > 1 and not self._is_polling:
             self._is_polling = True
-            self._owners.start_task(self._watch_for_stalls)
+            self._node_client.start_task(self._watch_for_stalls)
 
     async def search_with_restarts(
         self, request: ReserveRequest, deadline: float, search_once: SearchOnce
@@ -93,9 +93,9 @@ class StalledSearchWatchdog:
         abandoned_ids: set[str] = set()
         while len(abandoned_ids) < _MAX_ABANDONED_NODES:
             ids_to_avoid = abandoned_ids
-            if self._requests > 1:
+            if self._request_count > 1:
                 # A delay would hold up other requests, so also avoid the nodes that were slow for earlier searches.
-                ids_to_avoid = abandoned_ids | self._avoided
+                ids_to_avoid = abandoned_ids | self._avoided_node_ids
             watch = ClaimWatch(trio.CancelScope(deadline=deadline))
             watched_request = attrs.evolve(
                 request,
@@ -113,8 +113,10 @@ class StalledSearchWatchdog:
 
     def cause_of_delay(self) -> str:
         """Says why a request has timed out: certain nodes did not answer, or identical requests were ahead of it."""
-        stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
-        names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
+        stalled = self._avoided_node_ids | {
+            search.watch.node_id for search in self._searches if search.watch.is_stalled
+        }
+        names = sorted(node.name for node in map(self._node_client.agent.view.get, stalled) if node is not None)
         if names:
             return f"{join_truncated(names[:MAX_SILENT_NODES_SHOWN], len(names))} did not answer"
         return "earlier requests for the same were ahead"
@@ -125,7 +127,7 @@ class StalledSearchWatchdog:
 
         This task starts when two identical requests are in progress at once, and ends when no request is left.
         """
-        while self._requests:
+        while self._request_count:
             await trio.sleep(_POLL_SECONDS)
             # `watch.node_id` is set while a search waits for that node's answer. The search counts as stalled after too
             # many polls, or at once if the node is already known to be slow.
@@ -133,7 +135,9 @@ class StalledSearchWatchdog:
             for search in awaiting_answer:
                 watch = search.watch
                 watch.unanswered_checks += 1
-                watch.is_stalled = watch.unanswered_checks >= self._patience or watch.node_id in self._avoided
+                watch.is_stalled = (
+                    watch.unanswered_checks >= self._poll_limit or watch.node_id in self._avoided_node_ids
+                )
             stalled_searches = [search for search in awaiting_answer if search.watch.is_stalled]
             if stalled_searches and await self._should_abandon_nodes(stalled_searches):
                 for search in stalled_searches:
@@ -151,7 +155,7 @@ class StalledSearchWatchdog:
         # The requests are identical, so the first request stands for all of them.
         request = stalled_searches[0].request
         stalled_node_ids = {search.watch.node_id for search in stalled_searches}
-        slow_node_ids = self._avoided | stalled_searches[0].left | stalled_node_ids
+        slow_node_ids = self._avoided_node_ids | stalled_searches[0].abandoned_node_ids | stalled_node_ids
 
         def should_abandon(decision: Decision, _: View) -> bool:
             if not decision.ok:
@@ -163,7 +167,9 @@ class StalledSearchWatchdog:
             return any(is_alive(node.record) and node.node_id not in slow_node_ids for node in free_nodes)
 
         try:
-            return request.named_node is None and await ClaimSearch(self._owners, request).place_task(should_abandon)
+            return request.named_node is None and await ClaimSearch(self._node_client, request).place_task(
+                should_abandon
+            )
         except ShoalError:
             # Ignore the error here, because the request's own search will report it to the caller.
             return False
@@ -171,11 +177,11 @@ class StalledSearchWatchdog:
     def _abandon_node(self, search: _WatchedSearch) -> None:
         """Cancels a search that is stuck on a slow node, and makes later searches avoid that node for a while."""
         node_id = search.watch.node_id
-        search.left.add(node_id)
+        search.abandoned_node_ids.add(node_id)
         search.watch.scope.cancel()
-        if node_id not in self._avoided:
-            self._avoided.add(node_id)
-            self._owners.start_task(partial(self._avoid_node_until_responsive, node_id, self._patience))
+        if node_id not in self._avoided_node_ids:
+            self._avoided_node_ids.add(node_id)
+            self._node_client.start_task(partial(self._avoid_node_until_responsive, node_id, self._poll_limit))
 
     @trio.lowlevel.enable_ki_protection
     async def _avoid_node_until_responsive(self, node_id: str, poll_limit: int) -> None:
@@ -184,6 +190,6 @@ class StalledSearchWatchdog:
         Also doubles the time for which searches wait for a node, up to a maximum, because the node may just be far
         away.
         """
-        await retry_until_answered(partial(self._owners.probe_node, node_id))
-        self._avoided.remove(node_id)
-        self._patience = min(max(self._patience, 2 * poll_limit), _MAX_POLL_LIMIT)
+        await retry_until_answered(partial(self._node_client.probe_node, node_id))
+        self._avoided_node_ids.remove(node_id)
+        self._poll_limit = min(max(self._poll_limit, 2 * poll_limit), _MAX_POLL_LIMIT)

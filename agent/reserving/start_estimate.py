@@ -40,11 +40,11 @@ class StartEstimate(NamedTuple):
         claims for which that node holds capacity back. Returns None if the nodes' answers allow no estimate.
         """
         estimates_by_node = {
-            ticket.node_id: cls(ahead=ticket.status.ahead, free_in=max(0.0, ticket.latest_start - now))
+            ticket.node_id: cls(ahead=ticket.status.ahead, free_in=max(0.0, ticket.latest_start_time - now))
             for ticket in tickets
             # Ignore a node that offers capacity but then refuses the claim, for example because its disk is full. The
             # reason for that refusal is more useful to the user than an estimate.
-            if ticket.status.starts and not (ticket.is_before_0_3 or ticket.refusal_count)
+            if ticket.status.starts and not (ticket.is_node_older_than_0_3 or ticket.refusal_count)
         }
         evicting_status = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
         if not (layout and estimates_by_node):

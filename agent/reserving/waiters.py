@@ -12,7 +12,7 @@ import attrs
 
 # When a request is granted and its caller has more tasks to request, the caller's place in the wait queue is kept for
 # this many seconds. Capacity that nodes offer during that time stays unused.
-_GAP_SECONDS = 0.5
+_PLACEHOLDER_SECONDS = 0.5
 
 
 @attrs.frozen(eq=False)
@@ -40,7 +40,7 @@ class WaiterList:
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
-        self._limits: Counter[float] = Counter()
+        self._time_limit_counts: Counter[float] = Counter()
         self._tasks = 0
         self._cached_shortest_limit: float | None = None
         """The cached shortest time limit of the waiting requests, or None if it must be computed again."""
@@ -66,7 +66,7 @@ class WaiterList:
     @property
     def shortest_time_limit(self) -> float:
         if self._cached_shortest_limit is None:
-            self._cached_shortest_limit = min(self._limits, default=math.inf)
+            self._cached_shortest_limit = min(self._time_limit_counts, default=math.inf)
         return (
             self._cached_shortest_limit
             if self._placeholder is None
@@ -75,7 +75,7 @@ class WaiterList:
 
     def add(self, waiter: Waiter) -> None:
         insort(self._waiters, waiter, key=lambda queued: queued.since)
-        self._limits[waiter.limit] += 1
+        self._time_limit_counts[waiter.limit] += 1
         self._tasks += waiter.tasks
         self._cached_shortest_limit = (
             None if self._cached_shortest_limit is None else min(self._cached_shortest_limit, waiter.limit)
@@ -87,9 +87,9 @@ class WaiterList:
     def remove(self, waiter: Waiter) -> None:
         self._waiters.remove(waiter)
         self._tasks -= waiter.tasks
-        self._limits[waiter.limit] -= 1
-        if not self._limits[waiter.limit]:
-            del self._limits[waiter.limit]
+        self._time_limit_counts[waiter.limit] -= 1
+        if not self._time_limit_counts[waiter.limit]:
+            del self._time_limit_counts[waiter.limit]
             self._cached_shortest_limit = (
                 None if waiter.limit == self._cached_shortest_limit else self._cached_shortest_limit
             )
@@ -98,13 +98,13 @@ class WaiterList:
         """Briefly keeps the queue position of a granted request's caller, if that caller has more tasks to request."""
         if granted_waiter.tasks > 1:
             self._placeholder = attrs.evolve(granted_waiter, since=now, tasks=granted_waiter.tasks - 1)
-            self.placeholder_expires_at = now + _GAP_SECONDS
+            self.placeholder_expires_at = now + _PLACEHOLDER_SECONDS
 
     def expire_placeholder(self, now: float) -> None:
         if now >= self.placeholder_expires_at:
             self._placeholder, self.placeholder_expires_at = None, math.inf
 
-    def oldest_eligible(self, max_duration_s: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
+    def oldest_eligible_waiter(self, max_duration_s: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
         """Returns the oldest waiter that is not in `busy` and whose time limit is at most `max_duration_s` seconds.
 
         The first `skip` matching waiters are passed over, wrapping around to the oldest if there are too few.

@@ -51,7 +51,7 @@ def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
     return _merge_rows(rows, _row_merge_key, lambda first, row: {"count": first["count"] + row["count"]})
 
 
-def join_rows_with_tickets(
+def join_waiters_with_queue_entries(
     tickets: Iterable[Answer], waiters: Iterable[Answer], reporting_agents: Collection[str]
 ) -> list[Answer]:
     """Returns the listing rows in `waiters`, each extended with the nodes at which its request waits.

@@ -31,7 +31,7 @@ from .service_files import (
 )
 
 # This directory exists on systems that run systemd (sd_booted(3)).
-_BOOTED = Path("/run/systemd/system")
+_SYSTEMD_RUNTIME_DIRECTORY = Path("/run/systemd/system")
 # Timeout for one systemd command, so that a hung systemd does not block the installation forever.
 _COMMAND_TIMEOUT_SECONDS = 60.0
 # Maximum length of a script's #! line on Linux.
@@ -79,7 +79,7 @@ class Installer:
         self._job_shutdown_paths = [root / LOCAL_PATHS.units / name for name in JOB_SHUTDOWN_FILES]
 
     @_suggest_sudo_on_permission_error()
-    def is_agent_only(self) -> bool:
+    def was_installed_agent_only(self) -> bool:
         """Returns True if the last installation used --agent-only, even if it was of a package that is now removed."""
         unit = _read_if_exists(self._root / LOCAL_PATHS.units / "shoal.service") or b""
         return AGENT_ONLY_LINE.encode() in unit or all(map(_is_link_to_dev_null, self._job_shutdown_paths))
@@ -95,7 +95,7 @@ class Installer:
             NoPermission: this user cannot write under the root directory.
             ShoalError: a systemd command failed; the message contains its output.
         """
-        was_agent_only = self.is_agent_only()
+        was_agent_only = self.was_installed_agent_only()
         for file in files:
             self._write_file_if_needed(file)
         commands: list[Sequence[str]] = [*_COMMANDS_AFTER_INSTALL]
@@ -195,7 +195,7 @@ class Installer:
                         path.parent.rmdir()
 
     def _run_systemd_commands(self, commands: Sequence[Sequence[str]]) -> None:
-        if self._root != Path("/") or not _BOOTED.exists():
+        if self._root != Path("/") or not _SYSTEMD_RUNTIME_DIRECTORY.exists():
             return
         for command in commands:
             self._report(f"ran        {shlex.join(command)}")

@@ -116,7 +116,9 @@ def build_service_files(
     ]
 
 
-def agent_only_files(files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_PATHS) -> list[ServiceFile]:
+def select_files_for_agent_only_install(
+    files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_PATHS
+) -> list[ServiceFile]:
     """Returns the files to install with the option --agent-only, which leaves other systemd units untouched.
 
     The units and drop-ins that let jobs save their state at a shutdown are left out.

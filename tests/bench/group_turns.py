@@ -111,7 +111,7 @@ class Group:
             start = ForecastStart(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)
             outlooks[part.node.node_id] = NodeForecast(part, [start], reserves=0)
         reservation = BackfillReservation(*self.shape)
-        reservation.review_layout(outlooks, NOW)
+        reservation.review_reserved_nodes(outlooks, NOW)
         return reservation.layout, [(part.node.name, part.copies, part.spares_minor, room) for part, room, _ in nodes]
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import attrs
-from shoal.agent.cluster.section_fields import usage_fields
+from shoal.agent.cluster.section_fields import usage_to_record_fields
 from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
 from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.ledger import ClaimLedger
@@ -73,7 +73,7 @@ class Owner:
         return claim
 
     def record(self):
-        return attrs.evolve(self.idle, **usage_fields(self.accounting.usage))
+        return attrs.evolve(self.idle, **usage_to_record_fields(self.accounting.usage))
 
 
 def read(path):

@@ -28,7 +28,7 @@ from packing import Owner, Row
 from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
 from shoal.agent.node.claims.usage_section import publish_interval_seconds
-from shoal.agent.reserving.owner_client import OwnerClient
+from shoal.agent.reserving.owner_client import NodeClient
 from shoal.agent.reserving.request import ReserveRequest
 from shoal.agent.reserving.search import ClaimSearch
 from shoal.gossip import Settings, Vitals
@@ -166,7 +166,7 @@ async def requests(nodes, busy, *, is_current):
         caller, options = Caller(site), Options(pick=Pick.PACK, seed=site.chance.getrandbits(53))
         request = ReserveRequest(claim_id="task", caller=USER, task=TASK.task, options=options, terms={})
         began = time.process_time()
-        await ClaimSearch(OwnerClient(caller, caller.run, None), request).run()
+        await ClaimSearch(NodeClient(caller, caller.run, None), request).run()
         spent, is_wrong = time.process_time() - began, caller.granted is None and site.running < site.slots
         if caller.granted is not None:
             site.begin(*caller.granted)

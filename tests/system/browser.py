@@ -30,7 +30,9 @@ FLAGS = (
 )
 # This Python program moves two pipes to descriptors 3 and 4, and then executes Chromium. Chromium reads commands from
 # descriptor 3 and writes responses to descriptor 4.
-START = "import os, sys; a, b, *rest = sys.argv[1:]; os.dup2(int(a), 3); os.dup2(int(b), 4); os.execv(rest[0], rest)"
+EXEC_WITH_PIPES = (
+    "import os, sys; a, b, *rest = sys.argv[1:]; os.dup2(int(a), 3); os.dup2(int(b), 4); os.execv(rest[0], rest)"
+)
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27, " ": 32, "ArrowRight": 39, "ArrowDown": 40, "/": 191}
 
 
@@ -50,7 +52,7 @@ class Browser:
         self._replies = {}
         self._number = 0
         self._changed = threading.Condition()
-        threading.Thread(target=self._read, daemon=True).start()
+        threading.Thread(target=self._read_messages, daemon=True).start()
 
         page_id = self.do("Target.createTarget", url="about:blank")["targetId"]
         self._session = None
@@ -67,7 +69,7 @@ class Browser:
         child_fds = [fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (command_reader, answer_writer)]
         chromium_command = [CHROMIUM, *FLAGS, f"--user-data-dir={self._profile}", "about:blank"]
         self._process = subprocess.Popen(
-            [sys.executable, "-c", START, *map(str, child_fds), *chromium_command],
+            [sys.executable, "-c", EXEC_WITH_PIPES, *map(str, child_fds), *chromium_command],
             pass_fds=child_fds,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -77,7 +79,7 @@ class Browser:
 
     _session = None
 
-    def _read(self):
+    def _read_messages(self):
         """Reads Chromium's NUL-terminated JSON messages until the pipe closes. Runs in a background thread."""
         with os.fdopen(self._answers, "rb") as answers:
             incomplete = b""
@@ -85,10 +87,10 @@ class Browser:
                 *messages, incomplete = (incomplete + data).split(b"\0")
                 with self._changed:
                     for message in map(json.loads, messages):
-                        self._take(message)
+                        self._record_message(message)
                     self._changed.notify_all()
 
-    def _take(self, message):
+    def _record_message(self, message):
         """Stores a DevTools message: a response to a command, or an event about a request, exception or log entry."""
         params = message.get("params", {})
         match message.get("method"):

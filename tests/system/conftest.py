@@ -42,14 +42,14 @@ PRELOADED_COMMAND = (
 )
 # Tests in these folders start agents by forking a preloaded process, which is faster (see `forked_agent`). They test
 # what agents do, and not how an agent's process starts.
-FORKING = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
+FORKING_FOLDERS = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
 # These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
 # installs.
 NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
 # These fixtures take up to a minute to build, so the tests that use one of them run in the same pytest-xdist worker.
 # `debian_package` is listed first and so takes priority, because two builds at the same time would collide in build/.
-SHARED = ("debian_package", "debian_tree", "wheel")
-FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
+SLOW_SHARED_FIXTURES = ("debian_package", "debian_tree", "wheel")
+EXCLUDED_VARIABLE_PREFIXES = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
 
 def environment(**extra):
@@ -57,7 +57,7 @@ def environment(**extra):
 
     Inherited shoal settings and systemd's service variables are left out, because they are meant for another agent.
     """
-    return {key: value for key, value in os.environ.items() if not key.startswith(FOREIGN)} | extra
+    return {key: value for key, value in os.environ.items() if not key.startswith(EXCLUDED_VARIABLE_PREFIXES)} | extra
 
 
 def wait_until(holds, what="a condition", within=PATIENCE):
@@ -285,7 +285,7 @@ class Watch:
         return [event["at"] for event in self.events if (event["event"], event.get("node_id")) == (kind, node_id)]
 
 
-def agree(agents, states):
+def all_report_states(agents, states):
     """Returns whether every agent's member list equals `states`, which maps node names to states such as "alive"."""
     return all(agent.states() == states for agent in agents)
 
@@ -300,7 +300,9 @@ def wait_for_cluster(agents):
     # Check the cluster twice. An agent imports modules when it first responds to a query, and on a busy machine that
     # makes it miss a gossip probe. An agent that has already passed the first check may then suspect it briefly.
     for _ in range(2):
-        wait_until(lambda: agree(agents, alive) and all(map(has_all_labels, agents)), f"a cluster of {list(alive)}")
+        wait_until(
+            lambda: all_report_states(agents, alive) and all(map(has_all_labels, agents)), f"a cluster of {list(alive)}"
+        )
     return agents
 
 
@@ -330,7 +332,9 @@ def agents(directory, request):
     def make_agent(name, **settings):
         agent = agents_by_name[name] = AgentProcess(directory, name, settings)
         # Start the agent by a fast fork, unless this test file needs a normally started process.
-        agent.may_fork = request.path.parent.name in FORKING and not any(map(request.path.match, NOT_FORKING_FILES))
+        agent.may_fork = request.path.parent.name in FORKING_FOLDERS and not any(
+            map(request.path.match, NOT_FORKING_FILES)
+        )
         return agent
 
     yield make_agent
@@ -400,7 +404,7 @@ def cluster(agents, free_port):
 def pytest_collection_modifyitems(items):
     """Assigns tests that share a slow fixture to the same pytest-xdist worker, so that the fixture is built once."""
     for item in items:
-        if shared := [name for name in SHARED if name in item.fixturenames]:
+        if shared := [name for name in SLOW_SHARED_FIXTURES if name in item.fixturenames]:
             item.add_marker(pytest.mark.xdist_group(shared[0]))
 
 

@@ -60,7 +60,7 @@ def override_for_shoal(module, values):
     module.__class__ = type("module", (types.ModuleType,), members)
 
 
-def hide(path):
+def fail_if_missing_on_macos(path):
     """Raises FileNotFoundError if shoal's code is accessing a path that macOS lacks, such as one in /proc."""
     if isinstance(path, str | bytes | os.PathLike) and f"{os.fsdecode(path)}/".startswith(MISSING):
         frame = sys._getframe()
@@ -70,11 +70,11 @@ def hide(path):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
 
-def hiding(function):
+def with_linux_paths_hidden(function):
     """Wraps a function such as `os.stat`, so that it fails when shoal's code passes a path that macOS lacks."""
 
     def call(path, *rest, **more):
-        hide(path)
+        fail_if_missing_on_macos(path)
         return function(path, *rest, **more)
 
     for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
@@ -86,7 +86,7 @@ def hiding(function):
 def audit(event, arguments):
     """Enforces macOS's limits as an audit hook: no Linux-only paths, and no long or abstract Unix socket addresses."""
     if event in ("open", "os.listdir", "os.scandir"):
-        hide(arguments[0])
+        fail_if_missing_on_macos(arguments[0])
     elif event in ("socket.bind", "socket.connect") and arguments[0].family == socket.AF_UNIX:
         if len(address := os.fsencode(arguments[1])) > SOCKET_PATH_BYTES:
             raise OSError("AF_UNIX path too long")
@@ -107,7 +107,7 @@ def getsockopt(sock, level, option, *size, real=socket.socket.getsockopt):
 
 sys.addaudithook(audit)
 socket.socket.getsockopt = getsockopt
-os.stat, os.lstat, os.readlink = map(hiding, (os.stat, os.lstat, os.readlink))
+os.stat, os.lstat, os.readlink = map(with_linux_paths_hidden, (os.stat, os.lstat, os.readlink))
 UNAME = os.uname_result(("Darwin", "Laboratory-MacBook-Pro.local", "24.4.0", "", "arm64"))
 os.uname = lambda: UNAME
 override_for_shoal(sys, {"platform": "darwin"})

@@ -34,7 +34,7 @@ useradd --create-home --groups shoal ann
 runuser -u ann -- sh -ec 'cd; mkdir .ssh; cd .ssh; ssh-keygen -qN "" -t ed25519 -f id_ed25519; cp *.pub authorized_keys'
 """
 # These directories of a container persist across reboots. All other changes to its files are discarded.
-KEPT = ("home", "var/lib/shoal", "var/lib/systemd/linger", "var/log/journal")
+PERSISTENT_DIRECTORIES = ("home", "var/lib/shoal", "var/lib/systemd/linger", "var/log/journal")
 
 
 def install(tree, package):
@@ -47,7 +47,7 @@ def install(tree, package):
 def make_disk(tree, disk):
     """Creates the directory `disk`, with copies of the directories of `tree` that a container keeps across reboots."""
     disk.mkdir()
-    subprocess.run(["cp", "-a", "--parents", *KEPT, disk], cwd=tree, check=True)
+    subprocess.run(["cp", "-a", "--parents", *PERSISTENT_DIRECTORIES, disk], cwd=tree, check=True)
 
 
 def booted(tree, disk, host, *more):
@@ -58,7 +58,7 @@ def booted(tree, disk, host, *more):
     """
     options = [f"--hostname={host.name}", f"--network-namespace-path=/run/netns/{host.namespace}"]
     options += [f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, host.name)}", "--link-journal=no"]
-    options += [f"--bind={disk / path}:/{path}" for path in KEPT]
+    options += [f"--bind={disk / path}:/{path}" for path in PERSISTENT_DIRECTORIES]
     return debian_container.booted(tree, disk.with_suffix(".log"), *options, *more)
 
 

@@ -117,20 +117,20 @@ def launch_and_signal_group(*command):
     return launch(command, lambda child: os.killpg(child.pid, signal.SIGTERM), start_new_session=True)
 
 
-def repeats(_verb, *command):
+def launch_and_forward_sigterm(_verb, *command):
     """Imitates a launcher such as `uv run`, which forwards SIGTERM to its child, here after 0.1 s."""
     return launch(command, lambda child: (time.sleep(0.1), child.terminate()))
 
 
 def pixi(verb, *command):
     """Imitates `pixi run` with two tasks. The first task is the command, and the second runs only if it succeeds."""
-    code = repeats(verb, *command)
+    code = launch_and_forward_sigterm(verb, *command)
     if code == 0:
         note("published", "tasks")
     return code
 
 
-def kills(_verb, *command):
+def launch_and_kill_at_sigterm(_verb, *command):
     """Imitates a launcher such as `accelerate launch`, which reacts to SIGTERM by killing its child with SIGKILL."""
     return launch(command, subprocess.Popen.kill)
 
@@ -256,9 +256,9 @@ def dockerd():
 PROGRAMS = {
     **{program.__name__: program for program in (train, serve, torchrun, conda, conmon, podman, docker, dockerd)},
     "mpirun": launch_and_signal_group,
-    "accelerate": kills,
-    "micromamba": kills,
-    "uv": repeats,
+    "accelerate": launch_and_kill_at_sigterm,
+    "micromamba": launch_and_kill_at_sigterm,
+    "uv": launch_and_forward_sigterm,
     "pixi": pixi,
 }
 

@@ -57,7 +57,9 @@ async def _find_gpus_offered_twice(request: Request) -> dict[str, list[str]]:
     node_names_by_uuid: defaultdict[str, list[str]] = defaultdict(list)
 
     async def collect_gpu_uuids(node: NodeRecord) -> None:
-        for gpu in (await request.api.coordinator.owners.call_node(node.node_id, "gpus", {}, request.caller))["gpus"]:
+        for gpu in (await request.api.coordinator.node_client.call_node(node.node_id, "gpus", {}, request.caller))[
+            "gpus"
+        ]:
             # Compare only NVIDIA UUIDs. Other GPU ids, such as PCI addresses, repeat on many machines.
             if (gpu["id"] or "").startswith(("GPU-", "MIG-")) and gpu["state"] != "reserved":
                 node_names_by_uuid[gpu["id"]].append(node.name)

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
-from ...config.addresses import GOSSIP_PORT, is_non_loopback_ip, is_wildcard
-from ...config.own_address import OwnAddress, host_text, parse_bind_setting
+from ...config.addresses import GOSSIP_PORT, is_non_loopback_ip, is_wildcard_address
+from ...config.own_address import OwnAddress, format_setting_host, parse_bind_setting
 from ...config.settings import GossipConfig
 from ...errors import AddressUnusable, NoRoute, UsageError
 from ...net.address_choice import address_with_port, choose_local_host
@@ -65,7 +65,7 @@ def find_bind_fallback(bind: str) -> str:
     For an address without a network, such as a VPN's /32, returns the name of its interface. Returns "" unless `bind`
     is a non-loopback address of this machine.
     """
-    host = host_text(parse_bind_setting(bind))
+    host = format_setting_host(parse_bind_setting(bind))
     for address in local_addresses():
         if str(address.host) == host and not address.host.is_loopback:
             return str(address.network or address.interface)
@@ -96,7 +96,7 @@ def suggest_bind_for_seeds(gossip: GossipConfig, seeds: Sequence[Address]) -> st
     # AddressUnusable means that the configured network is gone, which also calls for a new address.
     with contextlib.suppress(AddressUnusable):
         bound_host = choose_local_host(gossip.bind).host
-        if is_wildcard(bound_host) or bound_host in route_sources:
+        if is_wildcard_address(bound_host) or bound_host in route_sources:
             return None
     port = gossip.bind.port if isinstance(gossip.bind, OwnAddress) else gossip.bind[1]
     return choose_bind_setting(remote_seeds, None if port == GOSSIP_PORT else port)

@@ -1,7 +1,7 @@
 """Lets another agent withdraw a claim request that it has forwarded to this node.
 
 An *attempt* is the random id of one forwarded request. Several requests may ask for the same claim id, and withdrawing
-one of them never ends a claim that another request is using. `ClaimManager` keeps one `ForwardedAttempts`.
+one of them never ends a claim that another request is using. `ClaimManager` keeps one `ForwardedRequestTracker`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .claim import Claim, ClaimDenied
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
-class ForwardedAttempts:
+class ForwardedRequestTracker:
     """Tracks the claim requests that other agents forward to this node, so that each request can be withdrawn.
 
     An agent withdraws a forwarded request if the request gets no response. Simply releasing the claim would be wrong
@@ -31,7 +31,7 @@ class ForwardedAttempts:
     """
 
     def __init__(self) -> None:
-        self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
+        self._withdrawn_attempts: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
         self._sole_attempt_by_fence: dict[int, str] = {}
         """Maps a claim's fencing token to the id of the request that created the claim.
 
@@ -40,7 +40,7 @@ class ForwardedAttempts:
 
     def check_not_withdrawn(self, attempt: str) -> None:
         """Raises ClaimDenied if the request with the id `attempt` was withdrawn before it arrived at this node."""
-        if attempt in self._withdrawn:
+        if attempt in self._withdrawn_attempts:
             raise ClaimDenied("the caller has cancelled this claim")
 
     def record_grant(self, claim: Claim, attempt: str) -> None:
@@ -49,7 +49,7 @@ class ForwardedAttempts:
         if len(self._sole_attempt_by_fence) > _MAX_ATTEMPTS:
             del self._sole_attempt_by_fence[next(iter(self._sole_attempt_by_fence))]
 
-    def record_use(self, claim: Claim, attempt: str = "") -> None:
+    def record_claim_reuse(self, claim: Claim, attempt: str = "") -> None:
         """Records that the request with the id `attempt` has asked for an existing claim or renewed it.
 
         If a different request created the claim, two callers may now rely on the claim. From then on, withdrawing a
@@ -63,5 +63,5 @@ class ForwardedAttempts:
 
         Returns True if `claim` must now end, because that request created it and no other request has used it.
         """
-        self._withdrawn.append(attempt)
+        self._withdrawn_attempts.append(attempt)
         return claim is not None and self._sole_attempt_by_fence.get(claim.fence) == attempt

@@ -34,9 +34,9 @@ from ..gpu_owner.machine_share import SharedMachineUsage
 from ..gpus import GpuDevice
 from ..state.directory import StateDirectory
 from .accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
-from .attempts import ForwardedAttempts
+from .attempts import ForwardedRequestTracker
 from .claim import Claim, ClaimDenied, ClaimRequest, hash_secret
-from .eviction import usage_of_workers
+from .eviction import sum_worker_usage_by_gpu
 from .gpu_idleness import GpuIdleTracker
 from .gpu_time import GpuTimeCounter
 from .ledger import ClaimLedger
@@ -50,7 +50,7 @@ from .worker_replacement import replacement_reason, replacement_start_time
 log: Log = Log("shoal.claims")
 
 # The longest pause between two checks for expired claims, so that a jump of the clock cannot delay an expiry for long.
-_CHECK_SECONDS = 5.0
+_MAX_CHECK_INTERVAL_SECONDS = 5.0
 # The number of recently ended claims whose ids are stored on disk. With these ids, a restarted agent can recognise that
 # a client is retrying the release of a claim that has already ended.
 _MAX_STORED_ENDED_IDS = 32
@@ -90,8 +90,8 @@ class _PendingWrite:
     `writer_count` is the number of tasks that are currently writing the claim.
     """
 
-    answered: Claim | None
-    calls: int = 0
+    last_confirmed: Claim | None
+    writer_count: int = 0
 
 
 class ClaimManager:
@@ -131,7 +131,7 @@ class ClaimManager:
         # After a reboot, keep resources free for the workers that were running before the reboot. Skip this if any
         # claims were loaded from disk: claims do not survive a reboot, so only the agent has restarted.
         if not len(self.ledger):
-            self.wait_queue.services.keep_after_reboot(self._permanent_workers.before_reboot, clock.unix())
+            self.wait_queue.services.keep_resources_after_reboot(self._permanent_workers.before_reboot, clock.unix())
 
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
@@ -154,22 +154,22 @@ class ClaimManager:
         """Called with a claim's id when its work is asked to stop, and when the claim ends."""
         self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _reasons: None
         """Called with the workers that should be replaced, as a map from a worker's claim id to the reason."""
-        self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
+        self._notice_sender, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
 
         self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
-        self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
+        self._fences_reported_lost: deque[int] = deque(maxlen=MAX_CLAIMS)
         self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         """A (claim id, reason) pair for each claim that has recently ended."""
-        self._stops: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
+        self._stop_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         """A (claim id, reason) pair for each claim that was recently cancelled with a grace period."""
-        self._attempts = ForwardedAttempts()
-        self._waiting: dict[int, _PendingWrite] = {}
+        self._attempts = ForwardedRequestTracker()
+        self._pending_writes: dict[int, _PendingWrite] = {}
         """The claims that are being written to disk, keyed by fencing token."""
         self._next_replacement_at = math.inf
         """The next time at which a worker comes so close to its time limit that it should be replaced."""
-        self._pause = trio.CancelScope()
+        self._sleep_scope = trio.CancelScope()
         """The cancel scope in which the background task sleeps. Setting an earlier deadline wakes the task sooner."""
 
     @property
@@ -218,7 +218,7 @@ class ClaimManager:
         # Merge the existing and the new claims in the order of the requests, and save them before responding.
         claims = [existing or new_claims.pop(0) for existing in existing_claims]
         for claim in claims:
-            self._attempts.record_use(claim, first_request.attempt)
+            self._attempts.record_claim_reuse(claim, first_request.attempt)
         self._update_usage(self.accounting.measurement, self.now())
         await self._store_or_roll_back(claims, existing_claims)
 
@@ -265,7 +265,7 @@ class ClaimManager:
         renewed_claims = [claim for claim in results if claim is not None]
         if renewed_claims:
             for renewed in renewed_claims:
-                self._attempts.record_use(renewed)
+                self._attempts.record_claim_reuse(renewed)
             # Recompute the usage only if a tentative claim (`is_held`) was renewed, because the claim now counts
             # towards its user's fair share. Other renewals change neither the usage nor the wait queue.
             if any(old.is_held for old in old_claims):
@@ -287,7 +287,7 @@ class ClaimManager:
         if is_ready or HEALTH in worker.labels:
             self.wait_queue.services.record_health(claim, is_healthy=is_ready)
         if self.ledger.record_worker(claim, worker.name, self.now() if is_ready else None):
-            self._store.write_if_quick()
+            self._store.append_changes_if_disk_is_fast()
             self.refresh()
 
     def extend_if_job_running(self, claim: Claim) -> bool:
@@ -320,52 +320,52 @@ class ClaimManager:
     async def cancel(self, claim: Claim, reason: str = "was cancelled") -> None:
         """Cancels a claim and notifies the node that requested it.
 
-        The claim's work gets `claim.stop_seconds` to stop. If that is 0, the claim is released at once.
+        The claim's work gets `claim.cancel_grace_seconds` to stop. If that is 0, the claim is released at once.
         """
-        if claim.stop_seconds:
-            self.begin_stop(claim, reason)
+        if claim.cancel_grace_seconds:
+            self.cancel_with_grace_period(claim, reason)
             self.refresh()
-            await self._store.write_or_log()
+            await self._store.write_or_log_error()
         else:
             # Mark the claim as cancelled before releasing it. Otherwise, a worker that runs under the claim would be
             # recorded as having failed.
             self.ledger.cancel(claim, self.now())
             await self.release(claim.claim_id, reason)
-            self.notify_holder(claim.holder, claim.claim_id)
+            self.notify_requesting_node(claim.holder, claim.claim_id)
 
-    def begin_stop(self, claim: Claim, reason: str) -> None:
+    def cancel_with_grace_period(self, claim: Claim, reason: str) -> None:
         """Cancels a claim, but gives its work time to stop before the claim ends.
 
         The caller must call `refresh` afterwards.
         """
         log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
-        self._stops.append((claim.claim_id, reason))
+        self._stop_reasons.append((claim.claim_id, reason))
         self._announce_claim_stopping(self.ledger.cancel(claim, self.now(), reason))
 
     def _announce_claim_stopping(self, claim: Claim) -> None:
         self.on_claim_ending(claim.claim_id)
-        self.notify_holder(claim.holder, claim.claim_id)
+        self.notify_requesting_node(claim.holder, claim.claim_id)
         # A client that listens for stop requests treats its claim as lost as soon as it is asked to stop. Report the
         # loss now, so that other clients that watch the claim learn of the loss at the same time.
         if claim.is_graceful:
-            self.report_lost(claim.claim_id, claim.fence)
-        self._store.write_if_quick()
+            self.report_lost_claim_once(claim.claim_id, claim.fence)
+        self._store.append_changes_if_disk_is_fast()
         self._schedule_background_check()
 
     async def extend_time_limit(self, extended_claim: Claim) -> None:
         """Extends a claim's time limit. `extended_claim` is a copy of the claim with the new limit."""
         self.ledger.put(extended_claim)
         log.info("claim.extended", **_claim_log_fields(extended_claim), time_s=extended_claim.time_s)
-        self.notify_holder(extended_claim.holder, extended_claim.claim_id)
+        self.notify_requesting_node(extended_claim.holder, extended_claim.claim_id)
         self.refresh()
-        await self._store.write_or_log()
+        await self._store.write_or_log_error()
 
     def stop_reason(self, claim_id: str) -> str:
         """Returns why a claim was cancelled with a grace period, or "" if no such cancellation is remembered.
 
         The claim may still be active, or may have ended already.
         """
-        return next((reason for stopped_id, reason in reversed(self._stops) if stopped_id == claim_id), "")
+        return next((reason for stopped_id, reason in reversed(self._stop_reasons) if stopped_id == claim_id), "")
 
     def end_reason(self, claim_id: str) -> str:
         """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""
@@ -389,10 +389,10 @@ class ClaimManager:
                     await self._machine.measure_gpus()
             finally:
                 self.refresh()
-            await self._store.write_or_log()
+            await self._store.write_or_log_error()
         return claim
 
-    async def withdraw_attempt(self, claim_id: str, attempt: str) -> Claim | None:
+    async def withdraw_forwarded_request(self, claim_id: str, attempt: str) -> Claim | None:
         """Withdraws the claim request that another agent has forwarded to this node under the id `attempt`.
 
         The withdrawal works even if the request has not arrived yet. Returns the claim if the withdrawal ended it, and
@@ -438,9 +438,9 @@ class ClaimManager:
         """
         while True:
             # Sleep until the scope's deadline, which other methods make earlier when a check is needed sooner.
-            self._pause = trio.CancelScope()
+            self._sleep_scope = trio.CancelScope()
             self._schedule_background_check()
-            with self._pause:
+            with self._sleep_scope:
                 await trio.sleep_forever()
 
             # If requests are waiting, update the measurements that decide whether they fit: the state of the GPUs, and
@@ -478,15 +478,15 @@ class ClaimManager:
         seconds_until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
         if self.wait_queue.workers_to_stop(self.now()):
             seconds_until_due = 0.0
-        polling_interval = REPLAN_SECONDS if queue_needs_polling else _CHECK_SECONDS
+        polling_interval = REPLAN_SECONDS if queue_needs_polling else _MAX_CHECK_INTERVAL_SECONDS
         deadline = trio.current_time() + min(polling_interval, max(0.0, seconds_until_due))
-        if deadline < self._pause.deadline:  # noqa: PLR1730 - setting a deadline costs time, even if it is unchanged
-            self._pause.deadline = deadline
+        if deadline < self._sleep_scope.deadline:  # noqa: PLR1730 - setting a deadline costs time, even if it is unchanged
+            self._sleep_scope.deadline = deadline
 
     def close(self) -> None:
         self._store.close()
 
-    def refresh(self, asking: TicketKey | None = None) -> None:
+    def refresh(self, requesting_ticket_key: TicketKey | None = None) -> None:
         """Ends expired claims, and recomputes the resource usage and which waiting requests can be granted.
 
         `requesting_ticket_key` identifies the wait queue entry whose request is being handled right now. That entry's
@@ -497,7 +497,7 @@ class ClaimManager:
         self._end_expired_or_lost_claims(now)
         self.idleness.observe(machine.gpus, now)
         measurement = NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share)
-        self._update_usage(measurement, now, asking)
+        self._update_usage(measurement, now, requesting_ticket_key)
 
     def _end_expired_or_lost_claims(self, now: float) -> bool:
         """Ends the claims that have expired or whose GPU has disappeared. Returns True if any claim has changed."""
@@ -507,7 +507,7 @@ class ClaimManager:
         while (claim := ledger.first_due_claim(now)) is not None:
             if claim.ends_at > now:
                 # Ask the claim's work to stop: the time limit is reached, but the grace period is still to come.
-                self._announce_claim_stopping(ledger.stop_at_limit(claim))
+                self._announce_claim_stopping(ledger.mark_time_limit_reached(claim))
                 continue
             # If the lease has run out but a job is still running under the claim, extend the lease instead of ending
             # the claim.
@@ -516,7 +516,7 @@ class ClaimManager:
                 continue
             ledger.release(claim.claim_id)
             log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
-            self._handle_loss(claim, "expired")
+            self._record_and_announce_lost_claim(claim, "expired")
 
         # Check only the GPUs that are keyed by their id, which is a string. Claims made by shoal 0.1 have only a GPU
         # index.
@@ -525,7 +525,7 @@ class ClaimManager:
             for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
                 ledger.release(claim.claim_id)
                 log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
-                self._handle_loss(claim, "lost")
+                self._record_and_announce_lost_claim(claim, "lost")
         return ledger.revision != revision_before
 
     def _update_usage(
@@ -549,7 +549,7 @@ class ClaimManager:
             "waiters": self.wait_queue.waiter_count,
             "held": self.wait_queue.held_amounts,
             "kept": tuple(sorted(self.wait_queue.reserved_gpus())),
-            "workers": usage_of_workers(self.wait_queue.services.workers.values(), self.accounting),
+            "workers": sum_worker_usage_by_gpu(self.wait_queue.services.workers.values(), self.accounting),
         }
         have_queue_fields_changed = self.usage._replace(**queue_fields) != self.usage
         if have_queue_fields_changed or (was_recomputed and self.accounting.needs_publishing(self.usage)):
@@ -570,14 +570,14 @@ class ClaimManager:
     def _update_queue_and_notify_waiters(self, now: float, requesting_ticket_key: TicketKey | None = None) -> None:
         """Updates the wait queue, and notifies the waiting nodes that must react, for example by claiming resources."""
         for holder, _, ticket in self.wait_queue.update(now, requesting_ticket_key):
-            self.notify_holder(holder, ticket)
+            self.notify_requesting_node(holder, ticket)
 
-    def _handle_loss(self, claim: Claim, outcome: str) -> None:
+    def _record_and_announce_lost_claim(self, claim: Claim, outcome: str) -> None:
         self._record_claim_end(claim, outcome, claim.end_reason(self.now()))
-        self._store.write_if_quick()
+        self._store.append_changes_if_disk_is_fast()
         self._schedule_background_check()
-        self.report_lost(claim.claim_id, claim.fence)
-        self.notify_holder(claim.holder, claim.claim_id)
+        self.report_lost_claim_once(claim.claim_id, claim.fence)
+        self.notify_requesting_node(claim.holder, claim.claim_id)
 
     def _log_fields_for_ended_claim(self, claim: Claim) -> dict[str, Any]:
         held_s = None if claim.granted_at is None else round(max(0.0, self.now() - claim.granted_at), 1)
@@ -594,21 +594,21 @@ class ClaimManager:
         self.on_claim_ending(claim.claim_id)
         self.ended_ids.append(claim.claim_id)
 
-    def notify_holder(self, holder: str, claim_id: str) -> None:
+    def notify_requesting_node(self, holder: str, claim_id: str) -> None:
         """Queues a message that tells the node `holder` that one of its claims or wait queue entries has changed."""
         # Drop the notification if the channel is full. The recipient still learns of the change when it next renews its
         # claim or its wait queue entry.
         with contextlib.suppress(trio.WouldBlock):
-            self._notify.send_nowait((holder, claim_id))
+            self._notice_sender.send_nowait((holder, claim_id))
 
-    def report_lost(self, claim_id: str, fence: int) -> None:
+    def report_lost_claim_once(self, claim_id: str, fence: int) -> None:
         """Calls the `on_claim_lost` callback, unless the loss of this claim has already been reported.
 
         The same loss can be noticed twice: by the check for expired claims, and by the task that renews the claim.
         `fence`, the claim's unique fencing token, is used to detect the duplicate.
         """
-        if fence not in self._reported:
-            self._reported.append(fence)
+        if fence not in self._fences_reported_lost:
+            self._fences_reported_lost.append(fence)
             self.on_claim_lost(claim_id)
 
     def seconds_left(self, claim: Claim) -> float:
@@ -637,44 +637,44 @@ class ClaimManager:
         """
         # Register this task as a writer of each claim.
         writes = [
-            (claim, self._waiting.setdefault(claim.fence, _PendingWrite(old_claim)))
+            (claim, self._pending_writes.setdefault(claim.fence, _PendingWrite(old_claim)))
             for claim, old_claim in zip(claims, old_claims, strict=True)
         ]
         for _, pending_write in writes:
-            pending_write.calls += 1
+            pending_write.writer_count += 1
 
         try:
             self._schedule_background_check()
             # If the disk write fails, raise an error only for new claims, and just log the error for renewals.
             # Otherwise one job that fills the disk would make all renewals fail, and the claims of all other jobs would
             # expire.
-            has_new_claim = any(pending_write.answered is None for _, pending_write in writes)
+            has_new_claim = any(pending_write.last_confirmed is None for _, pending_write in writes)
             if has_new_claim:
                 await self._store.write()
             else:
-                await self._store.write_or_log()
+                await self._store.write_or_log_error()
             # Check for a cancellation now, because the write may have run in a thread, which ignores cancellation.
             await trio.lowlevel.checkpoint_if_cancelled()
 
             # Mark these versions of the claims as confirmed, so that they are not rolled back.
             for claim, pending_write in writes:
-                if pending_write.answered is None:
+                if pending_write.last_confirmed is None:
                     self.outcome_counts["granted"] += 1
                     log.info("claim.granted", **_claim_log_fields(claim))
-                pending_write.answered = claim
+                pending_write.last_confirmed = claim
         finally:
             for claim, pending_write in writes:
                 self._finish_pending_write(claim, pending_write)
 
     def _finish_pending_write(self, claim: Claim, pending_write: _PendingWrite) -> None:
         """Records that one task has finished writing `claim`. The last such task rolls back unconfirmed changes."""
-        pending_write.calls -= 1
-        if pending_write.calls:
+        pending_write.writer_count -= 1
+        if pending_write.writer_count:
             return
-        del self._waiting[claim.fence]
-        if self.ledger.roll_back(claim, pending_write.answered):
+        del self._pending_writes[claim.fence]
+        if self.ledger.roll_back(claim, pending_write.last_confirmed):
             # Save the rollback, because another task's write may have put the unconfirmed version of the claim on disk.
-            self._store.write_if_quick()
+            self._store.append_changes_if_disk_is_fast()
             self._schedule_background_check()
             self.refresh()
 

@@ -26,7 +26,7 @@ HeldAmounts = Mapping[tuple[str, str], int]
 """The amounts that users have claimed, keyed by user and resource name (such as CPUs or GPUs)."""
 
 
-def user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> str:
+def fair_share_user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> str:
     """Returns the string that identifies a user for fair-share scheduling.
 
     The string is the user's name if `by_name` is set and the name is known. Otherwise it combines the uid with the id
@@ -50,7 +50,7 @@ def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.amounts_by_account.items():
         if not account.is_held:
-            held[user_key(account.holder, account.uid, account.user, by_name=by_name), pool] += amount
+            held[fair_share_user_key(account.holder, account.uid, account.user, by_name=by_name), pool] += amount
     return held
 
 
@@ -87,7 +87,7 @@ class ClusterShare(NamedTuple):
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
-def dominant_share(view: View, user: str, demand: Demand) -> ClusterShare:
+def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterShare:
     """Returns how much of the dominant resource of `demand` the user holds in the whole cluster.
 
     The dominant resource is the one of which the demand needs the largest fraction of the cluster's capacity.

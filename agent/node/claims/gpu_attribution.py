@@ -62,33 +62,33 @@ class GpuMemoryAttribution:
     """
 
     def __init__(self) -> None:
-        self._holders: dict[int, int] = {}
+        self._holder_pid_by_fence: dict[int, int] = {}
         self._peak_mb_by_fence: dict[int, int] = {}
-        self._candidates: dict[str, Mapping[int, frozenset[int]]] = {}
+        self._possible_fences_by_gpu: dict[str, Mapping[int, frozenset[int]]] = {}
         """The claims to which each process on a GPU may belong, as {GPU id: {pid: fencing tokens of the claims}}."""
         self._stray_mb_by_fence: dict[int, dict[int, int]] = {}
         """The peak memory that each claim used on GPUs it does not include, as {fencing token: {GPU index: MiB}}."""
-        self._work: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
+        self._compute_detectors: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
         self.strays: dict[str, Mapping[int, str]] = {}
         """The processes that use a GPU that their claim does not include, as {GPU id: {pid: claim id}}."""
 
     def record_holder_pid(self, claim: Claim, pid: int) -> None:
         """Records the local process that last requested or renewed the claim. The pid 0 (unknown) is ignored."""
         if pid:
-            _put_and_evict_oldest(self._holders, claim.fence, pid)
+            _put_and_evict_oldest(self._holder_pid_by_fence, claim.fence, pid)
 
     def peak_mb(self, claim: Claim) -> int | None:
         """Returns the peak MiB that the claim's processes have used on any one GPU; None if no use was measured."""
         return self._peak_mb_by_fence.get(claim.fence)
 
-    def stray_mb_by_gpu(self, claim: Claim) -> Mapping[int, int]:
+    def peak_mb_on_unclaimed_gpus(self, claim: Claim) -> Mapping[int, int]:
         """Returns the peak MiB that the claim's processes have used on GPUs outside the claim, by GPU index."""
         return self._stray_mb_by_fence.get(claim.fence, {})
 
     @property
     def next_update_at(self) -> float:
         """The next time at which a GPU may start or stop counting as busy, even without a new measurement."""
-        return min((detector.next_update_at for detector in self._work.values()), default=math.inf)
+        return min((detector.next_update_at for detector in self._compute_detectors.values()), default=math.inf)
 
     def forget_missing_gpus(self, devices: Sequence[GpuDevice]) -> None:
         """Stops tracking the load of the GPUs that are not in `devices`.
@@ -96,8 +96,8 @@ class GpuMemoryAttribution:
         A GPU that has disappeared is never measured again. If the GPU were still tracked, its next check would stay
         overdue forever.
         """
-        for identity in self._work.keys() - {device.identity for device in devices}:
-            del self._work[identity]
+        for identity in self._compute_detectors.keys() - {device.identity for device in devices}:
+            del self._compute_detectors[identity]
 
     def attribute_gpu_use(
         self,
@@ -117,20 +117,20 @@ class GpuMemoryAttribution:
 
         # If the driver reports neither processes nor used memory, there is nothing to attribute.
         if not condition.processes and not used_mb:
-            self._candidates[device.identity] = {}
+            self._possible_fences_by_gpu[device.identity] = {}
             self.strays[device.identity] = {}
             if claims:
-                self._work[device.identity].observe(condition, (), 0, now, is_claimed=True)
+                self._compute_detectors[device.identity].observe(condition, (), 0, now, is_claimed=True)
             else:
-                self._work.pop(device.identity, None)
+                self._compute_detectors.pop(device.identity, None)
             is_only_unmeasured = used_mb is None and not device.is_lost
             return UnclaimedGpuUse(previous_unclaimed_mb if is_only_unmeasured else 0)
 
         # Sort the processes into those that belong to a claim on this GPU and those that do not.
-        detector = self._work[device.identity]
+        detector = self._compute_detectors[device.identity]
         strays = self.strays[device.identity] = self._record_processes_on_wrong_gpu(device, claims, node_claims)
         # A first measurement that already has a previous estimate means that the agent has restarted.
-        is_restart = device.identity not in self._candidates and previous_unclaimed_mb > 0
+        is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
         used_mb_by_claim: Counter[int] = Counter()
         unclaimed_processes: list[GpuUser] = []
         for process, fences, is_certain in self._match_processes_to_claims(
@@ -210,7 +210,7 @@ class GpuMemoryAttribution:
         is True if the agent has just restarted, and the GPU had unclaimed use before the restart.
         """
         processes = device.condition.processes
-        previous_candidates = self._candidates.get(device.identity, {})
+        previous_candidates = self._possible_fences_by_gpu.get(device.identity, {})
         uid_by_fence = {claim.fence: _effective_uid(claim) for claim in claims}
         # A process belongs to a claim by ancestry if the process, or one of its ancestors, requested or renewed the
         # claim.
@@ -250,7 +250,7 @@ class GpuMemoryAttribution:
             # A single match is certain if the process runs as the claim's user, as root, or as an unknown user.
             is_certain = len(fences) == 1 and process.uid in (uid_by_fence[min(fences)], 0, None)
             matches.append((process, fences, is_certain))
-        self._candidates[device.identity] = candidates_by_pid
+        self._possible_fences_by_gpu[device.identity] = candidates_by_pid
         return matches
 
     def _find_claim_fences_by_ancestry(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
@@ -259,7 +259,7 @@ class GpuMemoryAttribution:
         If there are no such claims, the process's parent is tried, then its grandparent, and so on.
         """
         for pid in process.line:
-            if fences := [claim.fence for claim in claims if self._holders.get(claim.fence) == pid]:
+            if fences := [claim.fence for claim in claims if self._holder_pid_by_fence.get(claim.fence) == pid]:
                 return frozenset(fences)
         return frozenset()
 

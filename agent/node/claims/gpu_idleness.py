@@ -15,11 +15,11 @@ class GpuIdleTracker:
     """Remembers when each GPU became idle. The times are not saved, so they start over when the agent restarts."""
 
     def __init__(self) -> None:
-        self._since: dict[str, float] = {}
+        self._idle_since: dict[str, float] = {}
 
     def observe(self, devices: Iterable[GpuDevice], now: float) -> None:
-        self._since = {
-            device.identity: self._since.get(device.identity, now)
+        self._idle_since = {
+            device.identity: self._idle_since.get(device.identity, now)
             for device in devices
             if device.condition.utilisation is not None and device.condition.utilisation < _IDLE_BELOW_PERCENT
         }
@@ -27,7 +27,7 @@ class GpuIdleTracker:
     def claimed_idle_seconds(self, device: GpuDevice, claims: Iterable[Claim], now: float) -> float | None:
         """Returns the seconds for which a GPU has been claimed but idle; None if it is busy, free or unmeasured."""
         grant_times = [claim.granted_at or 0.0 for claim in claims if claim.holds_gpu(device)]
-        idle_since = self._since.get(device.identity)
+        idle_since = self._idle_since.get(device.identity)
         return (
             None
             if idle_since is None or not grant_times

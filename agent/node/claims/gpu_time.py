@@ -20,16 +20,16 @@ class GpuTimeCounter:
 
     def __init__(self) -> None:
         self.seconds_by_user: dict[str, float] = {}
-        self._held: list[tuple[str, float]] = []
-        self._at = 0.0
+        self._gpus_held_by_users: list[tuple[str, float]] = []
+        self._updated_at = 0.0
 
     def update(self, claims: ClaimTable, now: float) -> None:
         """Charges each user for the GPUs held since the last call, and records who holds GPUs from now on."""
-        for user, gpus in self._held:
-            self.seconds_by_user[user] += gpus * max(0.0, now - self._at)
-        self._at = now
+        for user, gpus in self._gpus_held_by_users:
+            self.seconds_by_user[user] += gpus * max(0.0, now - self._updated_at)
+        self._updated_at = now
         claimed_amounts = claims.amounts_by_account.items()
-        self._held = [
+        self._gpus_held_by_users = [
             (self._get_or_add_user_key(account.name), milli / MILLI_PER_UNIT)
             for (account, pool), milli in claimed_amounts
             if pool == GPUS

@@ -34,36 +34,39 @@ class PermanentWorkersFile:
 
     def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
         self._state, self._clock = state, clock
-        claims, has_rebooted = load_and_decode_state(state, _FILE_NAME, self._decode) or ([], False)
+        claims, has_rebooted = load_and_decode_state(state, _FILE_NAME, self._decode_claims_and_reboot_flag) or (
+            [],
+            False,
+        )
         self.before_reboot: Sequence[Claim] = claims if has_rebooted else ()
-        self._seen = {claim.fence: (claim, clock.unix()) for claim in claims}
+        self._last_seen = {claim.fence: (claim, clock.unix()) for claim in claims}
 
     def __len__(self) -> int:
-        return len(self._seen)
+        return len(self._last_seen)
 
-    def _decode(self, value: Any) -> tuple[list[Claim], bool]:
+    def _decode_claims_and_reboot_flag(self, value: Any) -> tuple[list[Claim], bool]:
         """Returns the claims stored in the file, and whether the machine has rebooted since the file was written."""
         return [Claim.from_plain(row) for row in value["claims"][:MAX_CLAIMS]], self._clock.has_rebooted(value)
 
     async def save_if_changed(self, worker_claims: Sequence[Claim]) -> None:
         """Records the workers that are serving now, and writes the file if the set of workers has changed."""
-        previous = self._seen
+        previous = self._last_seen
         now = self._clock.unix()
-        self._seen = {claim.fence: (claim, now) for claim in worker_claims}
+        self._last_seen = {claim.fence: (claim, now) for claim in worker_claims}
 
         # Keep recently stopped workers in the file, because they may have stopped for a reboot and will then need their
         # GPUs back. But drop them if a new worker has appeared: the machine is then not shutting down, and the new
         # worker may have taken over their GPUs.
-        has_new_worker = not self._seen.keys() <= previous.keys()
+        has_new_worker = not self._last_seen.keys() <= previous.keys()
         if not has_new_worker:
             recently_seen = {
                 fence: (claim, seen_at)
                 for fence, (claim, seen_at) in previous.items()
                 if now < seen_at + SHUTDOWN_SECONDS
             }
-            self._seen = recently_seen | self._seen
+            self._last_seen = recently_seen | self._last_seen
 
-        if self._state is None or self._seen.keys() == previous.keys():
+        if self._state is None or self._last_seen.keys() == previous.keys():
             return
-        contents = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
+        contents = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._last_seen.values()]}
         await write_in_thread(self._state.save_or_queue, _FILE_NAME, contents)

@@ -26,7 +26,7 @@ TICKET_TTL_SECONDS = 8.0
 MAX_TICKET_TTL_SECONDS = 64.0
 # The maximum number of claims that a node offers to one wait queue entry at a time. The limit saves CPU time, because
 # every offer is recomputed whenever the queue changes.
-MAX_TURNS = 64
+MAX_OFFERS_PER_TICKET = 64
 _MAX_TEXT_BYTES = 4096
 _MAX_INTEGER = 1 << 62
 

@@ -36,22 +36,22 @@ from ....placement.resources.demand import GPUS, MILLI_PER_UNIT, Demand
 from ....placement.resources.fit import Shortage, allocate_copies, try_allocate
 from ....placement.resources.fit_texts import shortage_text
 from ....placement.resources.stock import Allocation, Stock
-from .accounting import ResourceAccounting, claimed_pools
+from .accounting import ResourceAccounting, claimed_resource_names
 from .claim import Claim, ClaimRequest
-from .eviction import EvictionCandidate, EvictionSet, idle_wait_reason
+from .eviction import EvictionCandidate, EvictionSet, describe_wait_for_idle_workers
 from .forecast import (
     ClaimEndPredictor,
     TimedAllocation,
-    add_kept_resources,
-    allocation_of,
-    expected_end,
+    claim_to_allocation,
     forecast_grants,
-    ignoring_unclaimed_use,
+    free_resources_for_replacement_worker,
+    free_resources_ignoring_unclaimed_use,
+    predict_claim_end,
     release_allocation,
 )
-from .ledger import demand_and_binding
-from .queue_messages import MAX_TURNS, BlockerKind, ForecastStart, TicketStatus, WaitGroupSummary
-from .services import ServiceTracker, WorkerVacancy
+from .ledger import resolve_demand_and_gpu_constraints
+from .queue_messages import MAX_OFFERS_PER_TICKET, BlockerKind, ForecastStart, TicketStatus, WaitGroupSummary
+from .services import EndedWorker, ServiceTracker
 
 # The maximum number of waiting requests for which one node reserves resources. Each reservation is costly, because it
 # needs a forecast of when resources become free. The limit cannot starve a request, because the request gets a
@@ -109,7 +109,7 @@ class QueueTicket:
         return self.summary.size
 
     @property
-    def is_group(self) -> bool:
+    def is_gang_request(self) -> bool:
         """True if this wait queue entry is for several identical claims that must start together (gang scheduling).
 
         The claims may be on several nodes, and only the requesting agent knows when all those nodes are ready. So this
@@ -141,7 +141,7 @@ class QueuePosition(NamedTuple):
     turns: tuple[tuple[QueueTicket, TimedAllocation], ...] = ()
     reservations: tuple[_Reservation, ...] = ()
 
-    def stock_until(self, end: float) -> Stock:
+    def free_resources_until(self, end: float) -> Stock:
         """Returns the free resources for work that ends by the time `end`.
 
         A reservation that starts before `end` would overlap with the work, so its resources do not count as free.
@@ -191,15 +191,17 @@ class QueuePlan:
         self.grantable: Counter[QueueTicket] = Counter()
         self._accounting = accounting
         self._services = services
-        self._running = end_predictor
-        self._node = accounting.measurement
+        self._end_predictor = end_predictor
+        self._measurement = accounting.measurement
         self._free_stock = accounting.unrestricted_stock
         """All resources that are free on this node, before anything is offered, reserved or kept for a worker."""
-        self._kept = {ended: allocation_of(ended.claim, self._node.devices) for ended in services.kept_vacancies}
+        self._kept_by_vacancy = {
+            ended: claim_to_allocation(ended.claim, self._measurement.devices) for ended in services.kept_vacancies
+        }
         """Maps each worker that has just ended to the resources that are kept free for its replacement."""
-        self._stock_without_kept = reduce(Stock.with_allocation, self._kept.values(), self._free_stock)
+        self._stock_without_kept = reduce(Stock.with_allocation, self._kept_by_vacancy.values(), self._free_stock)
         self._positions: dict[QueueTicket, QueuePosition] = {}
-        self._last = QueuePosition(self._stock_without_kept)
+        self._end_of_queue = QueuePosition(self._stock_without_kept)
         """The position behind all wait queue entries that have been planned so far."""
         self._offered_amounts: Counter[tuple[str, str]] = Counter()
         """The amounts that this plan has offered to waiting requests so far, by user and resource name."""
@@ -244,16 +246,16 @@ class QueuePlan:
         Resources are reserved only if the entry asks for a reservation. Returns True if the entry should be visited
         again, because it could use another offer.
         """
-        position = self._last
+        position = self._end_of_queue
         summary = ticket.summary
         if ticket not in self._positions:
             self._positions[ticket] = position
-            self._last = position._replace(ahead=position.ahead + 1)
+            self._end_of_queue = position._replace(ahead=position.ahead + 1)
 
         # `summary.tasks` is the number of grants that the entry's callers could use, and `ticket.size` is the number of
         # identical claims that each caller needs.
         fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _FittingAllocations()
-        if ticket.is_group:
+        if ticket.is_gang_request:
             # Make no offer, and only report how many claims fit. The requesting agent decides when all its nodes are
             # ready.
             self.grantable[ticket] = len(fitting.copies)
@@ -266,7 +268,7 @@ class QueuePlan:
             # Make only one offer to an entry that borrows reserved resources. Only the shortest time limit of its
             # callers is known, so the other callers might still be running when the reservation starts.
             is_borrowing = fitting.until != math.inf
-            wants_more = self.grantable[ticket] < min(summary.tasks, MAX_TURNS)
+            wants_more = self.grantable[ticket] < min(summary.tasks, MAX_OFFERS_PER_TICKET)
             return wants_more and not is_borrowing and not ticket.is_before_0_3
 
         if summary.reserves and len(position.reservations) < _MAX_RESERVATIONS:
@@ -288,36 +290,36 @@ class QueuePlan:
         # Try without a deadline first, which borrows nothing. Each earlier deadline makes more reservations borrowable.
         best = _FittingAllocations()
         for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
-            free_resources = self.stock_for(ticket.request, position, deadline)
+            free_resources = self.free_resources_for(ticket.request, position, deadline)
             grants = islice(forecast_grants(free_resources, (), demand, binding, self.now), ticket.size)
             allocations = [grant.amounts for grant in grants]
             if len(allocations) > len(best.copies):
                 best = _FittingAllocations(allocations, deadline)
         return best
 
-    def stock_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
+    def free_resources_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
         """Returns the resources that are free for a request at `position` in the wait queue, if its work ends by `end`.
 
         If the request replaces a worker that has just ended, the resources kept for the replacement are included.
         """
-        stock = position.stock_until(end)
+        stock = position.free_resources_until(end)
         ended_worker = self._find_ended_worker_replaced_by(request)
         if ended_worker is None:
             return stock
-        return add_kept_resources(stock, self._kept[ended_worker], self._free_stock)
+        return free_resources_for_replacement_worker(stock, self._kept_by_vacancy[ended_worker], self._free_stock)
 
-    def _find_ended_worker_replaced_by(self, request: ClaimRequest) -> WorkerVacancy | None:
+    def _find_ended_worker_replaced_by(self, request: ClaimRequest) -> EndedWorker | None:
         """Returns the ended worker that `request` replaces, if resources are being kept for that replacement."""
-        return next((vacancy for vacancy in self._kept if vacancy.is_replaced_by(request)), None)
+        return next((vacancy for vacancy in self._kept_by_vacancy if vacancy.is_replaced_by(request)), None)
 
     def _offer_resources(self, ticket: QueueTicket, allocations: Sequence[Allocation]) -> None:
         """Offers `allocations` to a wait queue entry, so that the entries behind it cannot get those resources."""
-        position = self._last
+        position = self._end_of_queue
         ends_at = self.now + min(ticket.summary.limit, _ASSUMED_RUN_SECONDS)
         offers = (
             (ticket, TimedAllocation(ends_at, is_certain=False, amounts=allocation)) for allocation in allocations
         )
-        self._last = position._replace(
+        self._end_of_queue = position._replace(
             stock=reduce(Stock.with_allocation, allocations, position.stock), turns=(*position.turns, *offers)
         )
         self.grantable[ticket] += len(allocations)
@@ -341,15 +343,15 @@ class QueuePlan:
             # The request will fit once some on-demand workers have stopped. Reserve exactly the resources that those
             # workers will free, even if another GPU would be free sooner.
             worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
-            free_resources = position.stock_until(math.inf)
+            free_resources = position.free_resources_until(math.inf)
             demand, binding = self._demand_and_gpu_constraints(ticket.request)
             starts = list(islice(forecast_grants(free_resources, worker_ends, demand, binding, self.now), claim_count))
 
             # Evict only if the work could then start: a caller wants a grant, and the request's other nodes, if any,
             # are ready.
             can_start = ticket.tasks and ticket.others_start <= self.now
-            if can_start and eviction_set.is_evictable_now and eviction_set.victims and self.eviction is None:
-                self.eviction = ticket, eviction_set.victims
+            if can_start and eviction_set.is_evictable_now and eviction_set.claims_to_cancel and self.eviction is None:
+                self.eviction = ticket, eviction_set.claims_to_cancel
 
         # Reserve nothing unless all the claims are expected to fit eventually.
         if len(starts) == claim_count:
@@ -357,7 +359,7 @@ class QueuePlan:
             starts_at = max(last_start.at, ticket.others_start)
             allocations = tuple(start.amounts for start in starts)
             reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
-            self._last = self._last._replace(reservations=(*position.reservations, reservation))
+            self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
 
     def _eviction_candidates(
         self, ticket: QueueTicket, position: QueuePosition, *, as_worker: bool = False
@@ -391,7 +393,9 @@ class QueuePlan:
             return None
         claim_count = ticket.summary.reserves or 1
         return EvictionSet.choose(
-            position.stock_until(math.inf), candidates, lambda stock: self.fits(stock, ticket.request, claim_count)
+            position.free_resources_until(math.inf),
+            candidates,
+            lambda stock: self.fits(stock, ticket.request, claim_count),
         )
 
     def _forecast_claim_starts(
@@ -406,7 +410,7 @@ class QueuePlan:
         `get_claim_ends` returns when the running claims are assumed to end, earliest first.
         """
         demand, binding = self._demand_and_gpu_constraints(ticket.request)
-        free_now = position.stock_until(math.inf)
+        free_now = position.free_resources_until(math.inf)
 
         # Collect what else will free resources: the work that entries ahead are being offered, and evicted workers.
         other_ends = [end for _, end in position.turns]
@@ -433,7 +437,7 @@ class QueuePlan:
         elif ticket.ignores_unclaimed_until > self.now:
             # The request was expected to fit until recently. Forecast again without the memory that is used without a
             # claim, because such use is often brief.
-            return forecast_from(ignoring_unclaimed_use(free_now))
+            return forecast_from(free_resources_ignoring_unclaimed_use(free_now))
         return starts
 
     @cached_property
@@ -443,21 +447,21 @@ class QueuePlan:
         The ended workers are included so that the crash of a worker does not change what is reserved for a waiting
         request.
         """
-        return [*self._running.claims.values(), *(vacancy.claim for vacancy in self._kept)]
+        return [*self._end_predictor.claims.values(), *(vacancy.claim for vacancy in self._kept_by_vacancy)]
 
     def _is_expected_to_end(self, claim: Claim) -> bool:
         """Returns False for an on-demand worker and for a supervised worker without a time limit, else True."""
-        return not (claim.idle_limit_s or self._services.is_permanent(claim))
+        return not (claim.idle_limit_s or self._services.is_permanent_worker(claim))
 
     def _expected_claim_ends(self) -> Iterator[TimedAllocation]:
         """Yields when each claim is expected to end, earliest first.
 
         The ends are computed lazily, because most forecasts need only the first few.
         """
-        devices = self._node.devices
-        kept_claims = filter(self._is_expected_to_end, (ended_worker.claim for ended_worker in self._kept))
-        kept_ends = sorted(expected_end(claim, devices, self.now) for claim in kept_claims)
-        return heapq.merge(self._running.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
+        devices = self._measurement.devices
+        kept_claims = filter(self._is_expected_to_end, (ended_worker.claim for ended_worker in self._kept_by_vacancy))
+        kept_ends = sorted(predict_claim_end(claim, devices, self.now) for claim in kept_claims)
+        return heapq.merge(self._end_predictor.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
 
     @cached_property
     def _pessimistic_claim_ends(self) -> list[TimedAllocation]:
@@ -470,16 +474,18 @@ class QueuePlan:
         """
         ending_claims = filter(self._is_expected_to_end, self._claims_including_ended_workers)
         return sorted(
-            expected_end(claim, self._node.devices, self.now, self._running.previous_duration(claim))
+            predict_claim_end(
+                claim, self._measurement.devices, self.now, self._end_predictor.users_previous_claim_duration(claim)
+            )
             for claim in ending_claims
         )
 
     def _demand_and_gpu_constraints(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
-        return demand_and_binding(request, self._node)
+        return resolve_demand_and_gpu_constraints(request, self._measurement)
 
     def position(self, ticket: QueueTicket | None) -> QueuePosition:
         """Returns the position of the entry `ticket` in the wait queue. None, or an unknown entry, is placed last."""
-        return self._last if ticket is None else self._positions.get(ticket, self._last)
+        return self._end_of_queue if ticket is None else self._positions.get(ticket, self._end_of_queue)
 
     def ticket_status(self, ticket: QueueTicket, now: float) -> TicketStatus:
         """Returns the status of a wait queue entry, to be sent to the agent that is waiting.
@@ -516,7 +522,7 @@ class QueuePlan:
             blocker=self.blocker_kind(ticket),
             latest=max(0.0, self._start_time_by_time_limits(ticket) - now),
             is_swap=eviction_set is not None,
-            unused_s=0.0 if eviction_set is None else eviction_set.unused_s(now),
+            unused_s=0.0 if eviction_set is None else eviction_set.seconds_since_last_use(now),
             may_evict=bool(eviction_reason),
             behind=self._describe_blocking_jobs(ticket, position),
         )
@@ -538,7 +544,7 @@ class QueuePlan:
         other_starts = {reservation.ticket: reservation.start for reservation in other_plan.position(None).reservations}
         return (
             reservation.ticket
-            for reservation in self._last.reservations
+            for reservation in self._end_of_queue.reservations
             if other_starts.get(reservation.ticket, math.inf) > reservation.start
         )
 
@@ -550,7 +556,7 @@ class QueuePlan:
         position = self.position(ticket)
         all_candidates = self._eviction_candidates(ticket, position, as_worker=True)
         later_set = self._choose_eviction_set(ticket, position, all_candidates)
-        return idle_wait_reason(later_set) if later_set is not None and later_set.candidates else ""
+        return describe_wait_for_idle_workers(later_set) if later_set is not None and later_set.candidates else ""
 
     def _describe_blocking_jobs(self, ticket: QueueTicket, position: QueuePosition) -> str:
         """Returns a text that names the jobs that must end before a waiting on-demand worker can start.
@@ -565,15 +571,15 @@ class QueuePlan:
         # Describe each job as a candidate for eviction, in order to reuse the search for the resources that are free
         # soonest. No job is actually evicted.
         jobs: list[EvictionCandidate] = []
-        for claim in filter(self._is_expected_to_end, self._running.claims.values()):
+        for claim in filter(self._is_expected_to_end, self._end_predictor.claims.values()):
             name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
             description = f"{name} of {claim.user or claim.uid}"
-            end = expected_end(claim, self._node.devices, self.now)
+            end = predict_claim_end(claim, self._measurement.devices, self.now)
             jobs.append(EvictionCandidate(end.at, self.now, end.amounts, description, is_evictable=False))
 
         # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
         freed_by_workers = (worker.amounts for worker in self._eviction_candidates(ticket, position))
-        free_resources = reduce(release_allocation, freed_by_workers, position.stock_until(math.inf))
+        free_resources = reduce(release_allocation, freed_by_workers, position.free_resources_until(math.inf))
         blocking = EvictionSet.choose(free_resources, jobs, lambda stock: self.fits(stock, ticket.request, 1))
         if blocking is None:
             return ""
@@ -590,7 +596,7 @@ class QueuePlan:
             outcome = try_allocate(remaining, demand, binding)
             if isinstance(outcome, Shortage):
                 return self._describe_blocking_workers(ticket.request, needed_count) or shortage_text(outcome)
-        return self.reserved_for_others_reason(ticket.request, ticket, needed_count)
+        return self.explain_reserved_for_others(ticket.request, ticket, needed_count)
 
     def _describe_blocking_workers(self, request: ClaimRequest, claim_count: int) -> str:
         """Returns a message that names the permanent workers that block a request, or "" if there are none.
@@ -598,7 +604,7 @@ class QueuePlan:
         A permanent worker has a supervisor and no time limit, so it is not expected to release its resources. The
         request needs `claim_count` identical claims.
         """
-        permanent_workers = list(filter(self._services.is_permanent, self._claims_including_ended_workers))
+        permanent_workers = list(filter(self._services.is_permanent_worker, self._claims_including_ended_workers))
         if not permanent_workers:
             return ""
 
@@ -608,7 +614,7 @@ class QueuePlan:
             return ""
 
         # Find out which resource the last of the claims would lack if only the permanent workers were running.
-        worker_allocations = (allocation_of(claim, self._node.devices) for claim in permanent_workers)
+        worker_allocations = (claim_to_allocation(claim, self._measurement.devices) for claim in permanent_workers)
         free_beside_workers = reduce(Stock.with_allocation, worker_allocations, idle_node)
         demand, binding = self._demand_and_gpu_constraints(request)
         _, remaining = allocate_copies(free_beside_workers, demand, binding, claim_count - 1)
@@ -621,13 +627,13 @@ class QueuePlan:
         names = [
             _describe_worker(claim)
             for claim in permanent_workers
-            if missing_resources.intersection(claimed_pools(claim))
+            if missing_resources.intersection(claimed_resource_names(claim))
         ]
         if len(names) > _MAX_BLOCKERS_NAMED:
             names[_MAX_BLOCKERS_NAMED:] = [f"{len(names) - _MAX_BLOCKERS_NAMED} more"]
         return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
 
-    def reserved_for_others_reason(self, request: ClaimRequest, ticket: QueueTicket | None, claim_count: int) -> str:
+    def explain_reserved_for_others(self, request: ClaimRequest, ticket: QueueTicket | None, claim_count: int) -> str:
         """Returns the message for a request that would fit, but must leave the free resources to other requests.
 
         `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
@@ -635,9 +641,9 @@ class QueuePlan:
         # Check first whether the resources that are kept for other workers' replacements are enough to block the
         # request.
         replaced_worker = self._find_ended_worker_replaced_by(request)
-        other_workers = [ended.claim for ended in self._kept if ended is not replaced_worker]
+        other_workers = [ended.claim for ended in self._kept_by_vacancy if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
-        if other_workers and not self.fits(self.stock_for(request, front_of_queue), request, claim_count):
+        if other_workers and not self.fits(self.free_resources_for(request, front_of_queue), request, claim_count):
             worker = _describe_worker(other_workers[0])
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
@@ -656,18 +662,20 @@ class QueuePlan:
         yield from (reservation.ticket for reservation in position.reservations)
         yield from (other for other, _ in position.turns)
 
-    def has_turn_or_reservation(self, ticket: QueueTicket) -> bool:
+    def has_offer_or_reservation(self, ticket: QueueTicket) -> bool:
         """Returns True if resources are offered to, or reserved for, the wait queue entry `ticket`."""
         return ticket in self._tickets_holding_capacity_ahead(None)
 
     def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
         """Returns which kind of wait queue entry keeps a gang-scheduled request from getting free resources here."""
-        if not ticket.is_group:
+        if not ticket.is_gang_request:
             return BlockerKind.NONE
         # Consider only the entries that may themselves be waiting for another node, because only they can cause a
         # deadlock.
         blockers = [
-            other for other in self._tickets_holding_capacity_ahead(ticket) if other.is_group or other.is_before_0_3
+            other
+            for other in self._tickets_holding_capacity_ahead(ticket)
+            if other.is_gang_request or other.is_before_0_3
         ]
         if not blockers:
             return BlockerKind.NONE
@@ -679,9 +687,11 @@ class QueuePlan:
             return BlockerKind.NONE
         return BlockerKind.OLD_TICKET if any(other.is_before_0_3 for other in blockers) else BlockerKind.GROUP
 
-    def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
+    def fits(self, free_resources: Stock, request: ClaimRequest, claim_count: int) -> bool:
         """Returns True if the given free resources are enough for `claim_count` identical claims for `request`."""
-        return allocate_copies(stock, *self._demand_and_gpu_constraints(request), copies)[0] == copies
+        return (
+            allocate_copies(free_resources, *self._demand_and_gpu_constraints(request), claim_count)[0] == claim_count
+        )
 
     def reserved_gpus(self) -> dict[int, QueueTicket]:
         """Returns the GPUs that have free capacity but are held back for a waiting request or a worker's replacement.
@@ -691,13 +701,13 @@ class QueuePlan:
         not_fully_claimed = {gpu.number for gpu in self._free_stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
         ticket_by_gpu: dict[int, QueueTicket] = {}
         # Go through the reservations backwards, so that the first reservation of a GPU overwrites later ones.
-        for reservation in reversed(self._last.reservations):
+        for reservation in reversed(self._end_of_queue.reservations):
             for allocation in reservation.copies:
                 for gpu_index in not_fully_claimed.intersection(allocation.gpus):
                     ticket_by_gpu[gpu_index] = reservation.ticket
 
         # The replacement of an ended worker takes precedence over all reservations.
-        for ended_worker, allocation in self._kept.items():
+        for ended_worker, allocation in self._kept_by_vacancy.items():
             ticket_by_gpu |= dict.fromkeys(allocation.gpus, _placeholder_ticket_for_replacement(ended_worker))
         return ticket_by_gpu
 
@@ -706,7 +716,7 @@ def _describe_worker(claim: Claim) -> str:
     return f"{claim.worker} of {claim.user or claim.uid} ({claim.demand})"
 
 
-def _placeholder_ticket_for_replacement(ended_worker: WorkerVacancy) -> QueueTicket:
+def _placeholder_ticket_for_replacement(ended_worker: EndedWorker) -> QueueTicket:
     """Returns a placeholder wait queue entry for an ended worker's replacement, which has not requested a claim yet.
 
     Status listings use the entry to show for whom the ended worker's GPUs are reserved.

@@ -38,7 +38,7 @@ from .ledger import ClaimLedger
 
 log: Log = Log("shoal.claims")
 
-_CLAIMS = "claims"
+_CLAIMS_FILE = "claims"
 _FENCE_FILE = "fence"
 # The number of fencing tokens that are reserved on disk at a time, so that a grant rarely needs an fsync.
 _FENCES_PER_RESERVATION = 1000
@@ -48,7 +48,7 @@ _STALL_SECONDS = 0.1
 _USE_THREAD_AFTER_STALL_SECONDS = 600.0
 # The pause between two snapshots of all claims, in seconds per claim. More claims take longer to write, so a pause that
 # grows with their number keeps the fraction of time spent on writing constant.
-_WHOLE_SECONDS = 0.05
+_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM = 0.05
 # Seconds for which no claim is granted after the stored claims were lost. The value equals the default lease duration.
 # Within that time, the programs that held the lost claims try to renew them, notice the loss, and stop their work.
 GRANT_PAUSE_SECONDS = 60.0
@@ -89,11 +89,11 @@ class ClaimStore:
         self._revision = 0
         """A counter that increases with each change that must be stored."""
         self._stored_revision = 0
-        self._unstored: dict[int, Claim] = {}
+        self._unstored_claims: dict[int, Claim] = {}
         """The claims that were added, changed or ended since the last write, keyed by fencing token."""
-        self._ids: set[str] | None = None
+        self._stored_claim_ids: set[str] | None = None
         """The ids of the claims on disk. None if they are unknown, in which case the next write is a full snapshot."""
-        self._ended: Sequence[str] = ()
+        self._stored_ended_ids: Sequence[str] = ()
         self._has_log_entries = False
         """True if the change log holds changes that the snapshot file lacks."""
         self._stalled_at = -math.inf
@@ -113,15 +113,17 @@ class ClaimStore:
 
         The write is postponed if the change log already has all changes and the last snapshot is recent.
         """
-        is_recent = time.monotonic() < self._last_snapshot_at + _WHOLE_SECONDS * len(self._ids or ())
+        is_recent = time.monotonic() < self._last_snapshot_at + _SNAPSHOT_PAUSE_SECONDS_PER_CLAIM * len(
+            self._stored_claim_ids or ()
+        )
         if self.needs_rewrite and (self._stored_revision < self._revision or not is_recent):
-            await self.write_or_log(whole=True)
+            await self.write_or_log_error(whole=True)
 
     def mark_dirty(self) -> None:
         """Marks the data on disk as outdated, so that a later write stores the current claims."""
         self._revision += 1
 
-    def write_if_quick(self) -> None:
+    def append_changes_if_disk_is_fast(self) -> None:
         """Appends the latest changes to the change log at once, if that is possible without a thread.
 
         Otherwise the changes are stored later, by the periodic call of `rewrite_if_due`.
@@ -130,7 +132,7 @@ class ClaimStore:
         if self._state is not None and self._write_finished is None:
             self._try_append_changes(self._state)
 
-    async def write_or_log(self, *, whole: bool = False) -> None:
+    async def write_or_log_error(self, *, whole: bool = False) -> None:
         """Stores the current claims, and logs a failure instead of raising it. A failed write is retried later."""
         try:
             await self.write(whole=whole)
@@ -165,10 +167,10 @@ class ClaimStore:
         self._write_finished = finished = trio.Event()
         try:
             revision = self._revision
-            claim_ids = self._ids
+            claim_ids = self._stored_claim_ids
             log_entry = None if whole else self._take_changes_as_log_entry()
             was_appended = log_entry is not None and await write_in_thread(
-                self._state.append_change, _CLAIMS, log_entry
+                self._state.append_change, _CLAIMS_FILE, log_entry
             )
             if not was_appended:
                 revision = self._revision
@@ -176,13 +178,13 @@ class ClaimStore:
                 claim_ids = {claim.claim_id for claim in contents.ledger}
                 # Treat the ids on disk as unknown until the snapshot is written, so that a failure leads to another
                 # snapshot.
-                self._ids = None
-                self._ended = contents.ended_ids
-                self._unstored.clear()
+                self._stored_claim_ids = None
+                self._stored_ended_ids = contents.ended_ids
+                self._unstored_claims.clear()
                 await write_in_thread(self._save_snapshot, self._state, self._encode_snapshot(contents))
                 self._last_snapshot_at = time.monotonic()
             self._stored_revision = revision
-            self._ids = claim_ids
+            self._stored_claim_ids = claim_ids
             self._has_log_entries = was_appended
         finally:
             self._write_finished = None
@@ -199,14 +201,14 @@ class ClaimStore:
 
     def _try_append_changes(self, state: StateDirectory) -> bool:
         """Appends the unstored changes to the change log, without a thread. Returns False if that is not possible."""
-        claim_ids = self._ids
+        claim_ids = self._stored_claim_ids
         started_at = time.monotonic()
         preemptions_before = _preemption_count()
         # Do not risk blocking the event loop if the disk has stalled recently.
         if started_at - self._stalled_at < _USE_THREAD_AFTER_STALL_SECONDS:
             return False
         log_entry = self._take_changes_as_log_entry()
-        if log_entry is None or not state.append_change(_CLAIMS, log_entry):
+        if log_entry is None or not state.append_change(_CLAIMS_FILE, log_entry):
             return False
 
         # Count a slow append as a disk stall only if this process was not preempted, because otherwise the cause may be
@@ -214,7 +216,7 @@ class ClaimStore:
         if time.monotonic() - started_at > _STALL_SECONDS and _preemption_count() == preemptions_before:
             self._stalled_at = started_at
         self._stored_revision = self._revision
-        self._ids = claim_ids
+        self._stored_claim_ids = claim_ids
         self._has_log_entries = True
         return True
 
@@ -225,12 +227,12 @@ class ClaimStore:
         The caller must put the set back once the entry is stored. So a failed append leads to a full snapshot.
         """
         ledger, unclaimed_use_mb, ended_ids, _ = self._get_contents()
-        stored_ids = self._ids
+        stored_ids = self._stored_claim_ids
         # A snapshot is needed if the state on disk is unknown, or if more fencing tokens must be reserved.
         if stored_ids is None or ledger.fence > self._highest_reserved_fence:
             return None
 
-        changed_claims = self._unstored.values()
+        changed_claims = self._unstored_claims.values()
         active_rows = {claim.claim_id: claim.to_plain() for claim in changed_claims if ledger.is_active(claim)}
         removed_ids = {claim.claim_id for claim in changed_claims if not ledger.is_active(claim)} & stored_ids
         stored_ids -= removed_ids
@@ -241,12 +243,12 @@ class ClaimStore:
             "gone": sorted(removed_ids),
             "foreign": unclaimed_use_mb,
         }
-        if ended_ids != self._ended:
+        if ended_ids != self._stored_ended_ids:
             log_entry["ended"] = ended_ids
 
-        self._unstored.clear()
-        self._ids = None
-        self._ended = ended_ids
+        self._unstored_claims.clear()
+        self._stored_claim_ids = None
+        self._stored_ended_ids = ended_ids
         return log_entry
 
     def _encode_snapshot(self, contents: StoredClaims) -> dict[str, Any]:
@@ -262,7 +264,7 @@ class ClaimStore:
 
     def _save_snapshot(self, state: StateDirectory, snapshot: dict[str, Any]) -> None:
         """Writes a snapshot of all claims to disk, after reserving more fencing tokens if necessary."""
-        state.close_change_log(_CLAIMS)
+        state.close_change_log(_CLAIMS_FILE)
         if snapshot["fence"] > self._highest_reserved_fence:
             reserved_fence = snapshot["fence"] + _FENCES_PER_RESERVATION
             state.save(_FENCE_FILE, reserved_fence)
@@ -271,23 +273,23 @@ class ClaimStore:
         # If the system has no boot id, sync every write and use no change log. The agent then cannot detect a reboot,
         # so it will load these claims even after a loss of power.
         if not self._clock.boot:
-            state.save(_CLAIMS, snapshot)
+            state.save(_CLAIMS_FILE, snapshot)
             return
 
         # Do not sync the snapshot, because a loss of power leads to a reboot, which discards the claims anyway. A
         # random token ties the new change log to this snapshot.
         token = os.urandom(8).hex()
-        state.save(_CLAIMS, snapshot | {"changes": token}, False)
-        state.open_change_log(_CLAIMS, token)
+        state.save(_CLAIMS_FILE, snapshot | {"changes": token}, False)
+        state.open_change_log(_CLAIMS_FILE, token)
 
     def load(self) -> StoredClaims:
         """Returns the claims that the agent's previous run stored, or no claims if the machine has rebooted since."""
-        stored = self._load()
+        stored = self._read_stored_claims()
         if self._state is not None:
-            self._unstored = stored.ledger.subscribe_to_changes()
+            self._unstored_claims = stored.ledger.subscribe_to_changes()
         return stored
 
-    def _load(self) -> StoredClaims:
+    def _read_stored_claims(self) -> StoredClaims:
         """Reads the stored claims. If claims from the current boot were lost, the result pauses new grants."""
         self._highest_reserved_fence = load_and_decode_state(self._state, _FENCE_FILE, int) or 0
         no_claims = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
@@ -296,10 +298,10 @@ class ClaimStore:
             return no_claims
 
         # `clock.zero` is the Unix time at which the machine booted.
-        was_written_during_this_boot = state.last_write_time(_CLAIMS) >= self._clock.zero
+        was_written_during_this_boot = state.last_write_time(_CLAIMS_FILE) >= self._clock.zero
         earlier_warning_count = len(state.warnings)
-        state.warn_if_log_is_orphaned(_CLAIMS)
-        stored = load_and_decode_state(state, _CLAIMS, self._decode) or no_claims
+        state.warn_if_log_is_orphaned(_CLAIMS_FILE)
+        stored = load_and_decode_state(state, _CLAIMS_FILE, self._decode_snapshot) or no_claims
         has_lost_data = any(event in DATA_LOSS_EVENTS for event, _ in state.warnings[earlier_warning_count:])
         if not (has_lost_data and was_written_during_this_boot):
             return stored
@@ -310,12 +312,12 @@ class ClaimStore:
         self.mark_dirty()
         return stored._replace(paused_until=self._clock.unix() + GRANT_PAUSE_SECONDS)
 
-    def _decode(self, snapshot: Any) -> StoredClaims:
+    def _decode_snapshot(self, snapshot: Any) -> StoredClaims:
         """Builds the stored state from the contents of the snapshot file and from the change log."""
         # Apply the change log, unless it is from an earlier boot. The key "changes" holds the token of the snapshot's
         # log.
         if self._state is not None and "changes" in snapshot and snapshot["boot"] == self._clock.boot:
-            changes = self._state.load_changes(_CLAIMS, str(snapshot["changes"]))
+            changes = self._state.load_changes(_CLAIMS_FILE, str(snapshot["changes"]))
             snapshot = self._replay_change_log(snapshot, changes)
 
         # Shift the stored times if the wall clock was set since the last run, which shows as a changed boot time

@@ -43,9 +43,9 @@ class UnclaimedComputeDetector:
     """
 
     def __init__(self) -> None:
-        self._workers: frozenset[int] = frozenset()
+        self._computing_pids: frozenset[int] = frozenset()
         self._load_stopped_at = math.inf
-        self._released_at = -math.inf
+        self._unclaimed_since = -math.inf
         self.next_update_at: float = math.inf
 
     def observe(
@@ -67,18 +67,18 @@ class UnclaimedComputeDetector:
 
         # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that
         # time, mark no further process as computing, and only forget the processes that are gone.
-        self._released_at = math.inf if is_claimed else min(self._released_at, now)
-        load_is_reliable_at = self._released_at + SETTLE_SECONDS
+        self._unclaimed_since = math.inf if is_claimed else min(self._unclaimed_since, now)
+        load_is_reliable_at = self._unclaimed_since + SETTLE_SECONDS
         if has_job_load and now >= load_is_reliable_at:
-            self._workers = frozenset(job_pids)
+            self._computing_pids = frozenset(job_pids)
         else:
-            self._workers &= job_pids
+            self._computing_pids &= job_pids
 
         # A job may pause briefly, so stop counting the processes as computing only after a long time without load.
-        is_pausing = bool(self._workers) and not has_job_load
+        is_pausing = bool(self._computing_pids) and not has_job_load
         self._load_stopped_at = min(self._load_stopped_at, now) if is_pausing else math.inf
         if now >= self._load_stopped_at + PAUSE_SECONDS:
-            self._workers = frozenset()
+            self._computing_pids = frozenset()
             self._load_stopped_at = math.inf
 
         # Note when one of the two timeouts above will next change the result.
@@ -86,7 +86,7 @@ class UnclaimedComputeDetector:
             self.next_update_at = load_is_reliable_at
         else:
             self.next_update_at = self._load_stopped_at + PAUSE_SECONDS
-        return bool(self._workers)
+        return bool(self._computing_pids)
 
 
 def _find_possible_job_pids(

@@ -68,7 +68,7 @@ class UsagePublisher:
 
     def __init__(self, publish: Callable[[bytes], None], senders: Callable[[], int]) -> None:
         self._publish = publish
-        self._senders = senders
+        self._count_senders = senders
         self._unsent: Usage | None = None
         self._submitted = trio.Event()
 
@@ -89,7 +89,7 @@ class UsagePublisher:
         sent_at = -math.inf
         while True:
             await self._submitted.wait()
-            while (left := sent_at + publish_interval_seconds(self._senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
+            while (left := sent_at + publish_interval_seconds(self._count_senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
                 # Sleep in short steps and recompute the pause after each. The pause depends on how many other nodes are
                 # gossiping their usage, and that number can drop in the meantime.
                 await trio.sleep(min(left, _PAUSE_SECONDS_PER_SENDER))

@@ -31,7 +31,7 @@ def replacement_start_time(claim: Claim) -> float:
     if claim.time_s is None or claim.granted_at is None or claim.ready_at is None:
         return math.inf
     ahead = _LOAD_FACTOR * (claim.ready_at - claim.granted_at) + _MARGIN_SECONDS
-    return claim.time_up_at - min(ahead, claim.time_s / 2)
+    return claim.time_limit_reached_at - min(ahead, claim.time_s / 2)
 
 
 def replacement_reason(claim: Claim, devices: Sequence[GpuDevice], now: float) -> str:

@@ -40,7 +40,7 @@ class Desk:
 
         for claim_id in ids:
             self._nursery.start_soon(reserve, claim_id)
-            while claim_id not in (*self.answers, *(key[1] for key in self.coordinator._running)):
+            while claim_id not in (*self.answers, *(key[1] for key in self.coordinator._request_locks)):
                 await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint()
 
@@ -62,7 +62,7 @@ def open_desk(open_lab, monkeypatch):
 
     @contextlib.asynccontextmanager
     async def open_desk(*, stalls_after=10_000, **nodes):
-        monkeypatch.setattr(stalls, "_FIRST_PATIENCE", stalls_after)
+        monkeypatch.setattr(stalls, "_INITIAL_POLL_LIMIT", stalls_after)
         async with open_lab(desk=0, **nodes) as lab, trio.open_nursery() as nursery:
             desk = Desk(lab, nursery, monkeypatch)
             yield lab, desk
@@ -190,18 +190,18 @@ def test_cancelled_outcome_of_a_waiting_request_is_not_overwritten_by_a_later_ou
     call = waitlist._WaiterMailbox(request=None)
     call.stop(waitlist.CANCELLED)
     call.stop(waitlist.ReserveOutcome(is_outdated=True))
-    assert call.end is waitlist.CANCELLED
+    assert call.final_result is waitlist.CANCELLED
 
 
 async def test_request_cancelled_just_as_its_search_succeeds_releases_its_claim(open_desk, monkeypatch):
-    search = burst.SearchBurst.search
+    search = burst.SearchBurst.search_in_arrival_order
 
     async def search_and_cancel(*arguments):
         outcome = await search(*arguments)
         desk.coordinator.cancel(*desk.coordinator.cancellable_requests())
         return outcome
 
-    monkeypatch.setattr(burst.SearchBurst, "search", search_and_cancel)
+    monkeypatch.setattr(burst.SearchBurst, "search_in_arrival_order", search_and_cancel)
     async with open_desk(a=1) as (lab, desk):
         answer = await lab.call("desk", "reserve", claim_id="late", gpus=1, wait_s=True)
         assert (answer["verdict"], lab.held()) == ("cancelled", {})
@@ -211,11 +211,11 @@ async def test_request_cancelled_just_as_its_search_succeeds_releases_its_claim(
 async def test_claim_delayed_behind_an_older_request_is_renewed_or_replaced_before_delivery(
     open_desk, monkeypatch, is_lost
 ):
-    monkeypatch.setattr(burst, "_FRESH_SECONDS", 0)
+    monkeypatch.setattr(burst, "_RENEW_AFTER_HELD_SECONDS", 0)
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"old"}
         await desk.ask("old", "young")
-        (searches,) = (each._stalls._searches for each in desk.coordinator._bursts.values())
+        (searches,) = (each._stall_watchdog._searches for each in desk.coordinator._bursts.values())
         await lab.until(lambda: lab.held() and len(searches) == 1)
         if is_lost:
             await lab.books("a").release("young", "has expired")
@@ -246,9 +246,9 @@ async def test_continuing_burst_of_requests_uses_a_node_again_once_the_node_resp
         desk.held_back = {"a", "1"}  # the first request never gets an answer, so the burst does not end
         await desk.ask("1", "2", options=PREFER_A)
         await lab.until(lambda: lab.held() == {"b": ["2"]})
-        (watch,) = (each._stalls for each in desk.coordinator._bursts.values())
+        (watch,) = (each._stall_watchdog for each in desk.coordinator._bursts.values())
         desk.held_back = {"1"}
-        await lab.until(lambda: watch._patience > 2)  # the probe has been answered
+        await lab.until(lambda: watch._poll_limit > 2)  # the probe has been answered
         await desk.ask("3", options=PREFER_A)
         await lab.until(lambda: any(claim_id == "3" for _, claim_id in desk.sent("claim")))
         assert ("a", "3") in desk.sent("claim")
@@ -270,7 +270,9 @@ async def test_requests_wait_for_the_only_free_node_to_respond_unless_their_time
         desk.held_back = {"a"}
         await desk.ask("1", "2")
         await lab.until(
-            lambda: any(it._stalls.cause_of_delay().startswith("a ") for it in desk.coordinator._bursts.values())
+            lambda: any(
+                it._stall_watchdog.cause_of_delay().startswith("a ") for it in desk.coordinator._bursts.values()
+            )
         )
         await desk.ask("short", wait_s=0.1)
         await lab.until(lambda: desk.answers)
@@ -281,8 +283,8 @@ async def test_requests_wait_for_the_only_free_node_to_respond_unless_their_time
 
 
 async def test_wait_queue_with_spare_capacity_drains_before_new_requests_search_directly(open_desk, monkeypatch):
-    monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(waitlist, "_SERVED_SECONDS", 600)
+    monkeypatch.setattr(waitlist, "_CANDIDATE_CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(waitlist, "_DRAINING_TIMEOUT_SECONDS", 600)
     async with open_desk(a=8) as (lab, desk):
         await lab.call("desk", "claim", node="a", claim_id="all", gpus=8)
         await desk.ask("1", "2")
@@ -298,8 +300,8 @@ async def test_wait_queue_with_spare_capacity_drains_before_new_requests_search_
 
 
 async def test_request_with_a_short_timeout_is_granted_despite_a_slow_gpu_driver(open_desk, monkeypatch):
-    monkeypatch.setattr(coordinator, "_LEAST_WAIT_SECONDS", 0)
-    monkeypatch.setattr(slow_drivers, "_SPARE_SECONDS", 600)
+    monkeypatch.setattr(coordinator, "_MIN_SEARCH_SECONDS", 0)
+    monkeypatch.setattr(slow_drivers, "_DRIVER_WAIT_SECONDS", 600)
     async with open_desk() as (lab, desk):
         await lab.add("a", labels={"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 8192, "gpu_driver_slow": True})
         desk.held_back = {"ticket"}
@@ -313,7 +315,7 @@ async def test_request_with_earlier_waiting_time_is_granted_before_newer_concurr
     async def believed(_self, _request, began, wait):
         return began - wait.waited_s
 
-    monkeypatch.setattr(coordinator.ClaimCoordinator, "_wait_start_time", believed)
+    monkeypatch.setattr(coordinator.ClaimCoordinator, "_determine_wait_start_time", believed)
     async with open_desk(a=1) as (lab, desk):
         desk.held_back = {"new"}
         await desk.ask("new")

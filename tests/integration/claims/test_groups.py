@@ -68,7 +68,7 @@ async def test_losers_among_twenty_racing_groups_hold_no_claims(open_lab, monkey
 )
 async def test_twenty_waiting_groups_are_all_served(open_lab, monkeypatch, strategies, clocks):
     if clocks == "different":
-        monkeypatch.setattr(wait_queue, "_SKEW_SECONDS", 0)
+        monkeypatch.setattr(wait_queue, "_MAX_CLOCK_SKEW_SECONDS", 0)
     async with open_lab(**FOUR) as lab:
         shares = Counter()
 

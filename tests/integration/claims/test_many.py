@@ -36,8 +36,8 @@ def gate(monkeypatch):
 @pytest.fixture
 def older_nodes(monkeypatch):
     """Makes agents renew as they do on nodes of release 0.7: with a call for each claim."""
-    monkeypatch.setattr(node_renewals, "_FIRST_RELEASE", "999.0.0")
-    monkeypatch.setattr(node_renewals, "_FIRST_SECONDS", 0)
+    monkeypatch.setattr(node_renewals, "_FIRST_RELEASE_WITH_BATCHES", "999.0.0")
+    monkeypatch.setattr(node_renewals, "_FIRST_RENEWAL_DELAY_SECONDS", 0)
 
 
 @pytest.mark.usefixtures("older_nodes")
@@ -128,7 +128,7 @@ async def test_during_a_long_overload_new_requests_are_refused_unless_they_wait(
 async def test_new_requests_for_a_node_wait_while_its_renewals_are_behind(open_lab, gate, monkeypatch, call):
     monkeypatch.setattr(call_queue, "MAX_CONCURRENT_CALLS", 1)
     monkeypatch.setattr(node_renewals, "_AGENT_BEHIND_SECONDS", 1000)
-    monkeypatch.setattr(node_renewals, "_PAUSE_SECONDS", 1000)
+    monkeypatch.setattr(node_renewals, "_OVERLOAD_PAUSE_SECONDS", 1000)
     async with open_lab(desk=0, box=1, idle=0) as lab:
         claims = [await lab["desk"].claim(claim_id, node="box", cpus=1) for claim_id in "ab"]
         tokens = gate(lab.books("box"), asked := [])
@@ -152,7 +152,7 @@ async def test_new_requests_for_a_node_wait_while_its_renewals_are_behind(open_l
 
 
 async def test_all_new_requests_wait_while_the_agents_own_renewals_are_behind(open_lab, monkeypatch):
-    monkeypatch.setattr(node_renewals, "_PAUSE_SECONDS", 1000)
+    monkeypatch.setattr(node_renewals, "_OVERLOAD_PAUSE_SECONDS", 1000)
     async with open_lab(desk=0, box=0) as lab, lab["desk"].reserve(node="box", cpus=1, ttl_s=6):
         await trio.sleep(0.05)
         time.sleep(2.6)  # noqa: ASYNC251 - the event loop stalls past the next renewal
@@ -224,7 +224,7 @@ async def test_lease_that_expires_while_its_node_is_unreachable_names_that_node_
 
 
 async def test_requests_for_a_node_that_hangs_do_not_delay_those_for_another(open_lab, monkeypatch):
-    monkeypatch.setattr(call_queue, "_SLOW_SECONDS", 1000)
+    monkeypatch.setattr(call_queue, "_SLOW_REQUEST_SECONDS", 1000)
     async with open_lab(desk=0, hung=0, box=0) as lab, trio.open_nursery() as nursery:
         asked, resumed, grant = [], trio.Event(), lab.books("hung").grant_claims
 

@@ -433,7 +433,11 @@ async def test_groups_and_random_picks_use_integrated_graphics_only_when_discret
 async def test_group_granted_after_waiting_uses_no_more_integrated_graphics_than_needed(
     open_cluster, monkeypatch, requirement, on_cards
 ):
-    for limit in ("_ANSWER_SECONDS", "_LONG_ANSWER_SECONDS", "_LAYOUT_SECONDS"):  # a loaded machine answers late
+    for limit in (
+        "_ANSWER_WAIT_SECONDS",
+        "_LONG_ANSWER_WAIT_SECONDS",
+        "_BETTER_NODES_WAIT_SECONDS",
+    ):  # a loaded machine answers late
         monkeypatch.setattr(wait_group, limit, 60)
     async with open_cluster("raphael", "desk", "pair") as cluster, trio.open_nursery() as waiters:
 

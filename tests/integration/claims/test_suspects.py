@@ -95,7 +95,7 @@ async def test_grant_from_a_retried_suspect_node_survives_the_withdrawal_of_the_
         monkeypatch.setattr(lab.books("b"), "grant_claims", full_disk)
         end_after(claims=3)
         assert (await lab.call("desk", "reserve", claim_id="x", gpus=1, options=PREFER_A))["ok"]
-        await lab.until(lambda: lab.books("a")._attempts._withdrawn)
+        await lab.until(lambda: lab.books("a")._attempts._withdrawn_attempts)
         assert (gap.asked, lab.held()) == (["a", "b", "a"], {"a": ["x"]})
 
 

@@ -26,12 +26,12 @@ async def stand_in_line(lab, nursery, asker, claim_id, answers, **wanted):
 def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
     monkeypatch.setattr(waitlist.Waitlist, "renew_intervals", node_ticket.RenewIntervals(renew=19))
-    monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
+    monkeypatch.setattr(waitlist, "_CANDIDATE_CHECK_SECONDS", 3600)
     monkeypatch.setattr(wait_group, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
         wait_group.WaitGroup,
-        "_build_summary",
-        lambda *given, own=wait_group.WaitGroup._build_summary: own(*given)._replace(lease=60.0),
+        "_build_summary_for_node",
+        lambda *given, own=wait_group.WaitGroup._build_summary_for_node: own(*given)._replace(lease=60.0),
     )
     monkeypatch.setattr(wait_queue, "REPLAN_SECONDS", 3600)
 
@@ -89,7 +89,7 @@ async def test_releasing_any_kind_of_resource_grants_the_waiting_request(open_la
 async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, signalled = owner_client.OwnerClient.update_ticket, trio.Event()
+        ask, signalled = owner_client.NodeClient.update_wait_queue_entry, trio.Event()
 
         async def slow(self, request, part, summary):
             answer = await ask(self, request, part, summary)
@@ -99,7 +99,7 @@ async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_
                     await signalled.wait()
             return answer
 
-        monkeypatch.setattr(owner_client.OwnerClient, "update_ticket", slow)
+        monkeypatch.setattr(owner_client.NodeClient, "update_wait_queue_entry", slow)
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
@@ -107,16 +107,16 @@ async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_
 async def test_wait_queue_renewal_that_arrives_after_its_withdrawal_is_refused(open_lab, monkeypatch, asker):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, sent = owner_client.OwnerClient.update_ticket, []
+        ask, sent = owner_client.NodeClient.update_wait_queue_entry, []
 
         async def noted(*arguments):
             sent.append(arguments)
             return await ask(*arguments)
 
-        monkeypatch.setattr(owner_client.OwnerClient, "update_ticket", noted)
+        monkeypatch.setattr(owner_client.NodeClient, "update_wait_queue_entry", noted)
         await stand_in_line(lab, nursery, asker, "next", {}, gpus=1)
         await lab.call("box", "release", claim_id="first")
-        await lab.until(lambda: lab.books("box")._attempts._withdrawn)
+        await lab.until(lambda: lab.books("box")._attempts._withdrawn_attempts)
         standing = await ask(*sent[0])
         assert (standing.grantable, standing.reason) == (0, "the caller has cancelled this claim")
         assert not lab.waiting()
@@ -317,11 +317,11 @@ async def test_waiting_reserve_raises_agent_closed_when_the_embedded_agent_stops
 
 
 async def test_waiting_times_of_finished_requests_do_not_accumulate_in_memory(open_lab, monkeypatch):
-    monkeypatch.setattr(coordinator, "_AGE_SECONDS", 0.0)
+    monkeypatch.setattr(coordinator, "_REMEMBER_WAIT_SECONDS", 0.0)
     async with open_lab(box=0) as lab:
         for claim_id in "abc":
             assert (await lab.call("box", "reserve", claim_id=claim_id, cpus=1, wait_s=True))["ok"]
-        assert [*map(len, lab["box"]._agent.api.coordinator._ages.values())] == [1]
+        assert [*map(len, lab["box"]._agent.api.coordinator._ended_waits_by_uid.values())] == [1]
 
 
 async def post(lab, route, **arguments):

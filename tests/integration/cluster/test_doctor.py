@@ -55,12 +55,12 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
     config, eventually, monkeypatch, ours, theirs
 ):
     # The other agent tries once a second. Unit tests of the doctor check the real limit.
-    monkeypatch.setattr(doctor, "MANY_SECONDS", 2)
+    monkeypatch.setattr(doctor, "MIN_SECONDS_WITH_REFUSALS", 2)
     async with open_agent(config("one", **ours)) as one:
         seeds = [address_text(one.address)]
         async with open_agent(config("two", seeds=seeds, **theirs)):
             node = one._agent.parts.node
-            await eventually(lambda: node.refused_seconds(0.0) >= doctor.MANY_SECONDS, within=30)
+            await eventually(lambda: node.refused_seconds(0.0) >= doctor.MIN_SECONDS_WITH_REFUSALS, within=30)
             packets = await told(one)
     assert packets.level == PROBLEM
     assert "packets were refused within" in packets.what

@@ -221,7 +221,7 @@ async def test_a_hold_raises_the_error_of_its_block_unchanged(pair):
 
 
 async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_lost(pair, monkeypatch):
-    monkeypatch.setattr("shoal.agent.node.claims.ledger.HOLD_SECONDS", 3.0)
+    monkeypatch.setattr("shoal.agent.node.claims.ledger.TENTATIVE_CLAIM_SECONDS", 3.0)
     async with pair() as (_, first, second), first.hold("a", node="two", hold=True):
         with first.changes() as changes, trio.fail_after(PATIENCE):
             await trio.sleep(3.5)

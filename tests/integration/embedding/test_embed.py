@@ -11,7 +11,7 @@ import pytest
 import trio
 from shoal.agent.client.client import Client
 from shoal.agent.cluster.known_peers import KnownPeer, load_peer_addresses
-from shoal.agent.config.config import Config, warnings_and_errors
+from shoal.agent.config.config import Config, list_config_warnings_and_errors
 from shoal.agent.daemon import agent as daemon
 from shoal.agent.daemon import handle as backend
 from shoal.agent.daemon import parts as assembly
@@ -118,7 +118,7 @@ async def test_the_warnings_of_the_configuration_are_logged(config):
 
 
 def test_a_seed_that_loopback_cannot_reach_is_among_the_warnings(config):
-    (warning,) = warnings_and_errors(config(seeds=["192.0.2.7:7931"]))
+    (warning,) = list_config_warnings_and_errors(config(seeds=["192.0.2.7:7931"]))
     assert warning.startswith("the seed 192.0.2.7 cannot be reached from the loopback address of gossip.bind")
 
 
@@ -637,6 +637,6 @@ async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
 async def test_status_lists_long_dead_nodes_separately_from_missed_nodes(config, monkeypatch):
     peers = KnownPeer("127.0.0.1:2", "2" * 32, "late"), KnownPeer("127.0.0.1:3", "3" * 32, "dead", died_at=1)
     async with open_agent(config()) as one:
-        monkeypatch.setattr(one._agent.parts.peers, "missed_peers", lambda: peers)
+        monkeypatch.setattr(one._agent.parts.peers, "missing_peers", lambda: peers)
         status = one.status()
     assert [[peer["name"] for peer in status[field]] for field in ("missed", "long_dead")] == [["late"], ["dead"]]

@@ -233,8 +233,8 @@ async def test_obsolete_timers_do_not_wake_the_driver(start, make, node, peer, a
 async def test_a_time_near_an_existing_timer_uses_that_timer(start, autojump_clock):
     driver = await start(Wake(token(1), 0.1), Wake(token(2), 0.8), Wake(token(3), 1.2))
     now = trio.current_time()
-    assert driver.timers.coalesced_deadline(1.0) == pytest.approx(now + 0.8)
-    assert driver.timers.coalesced_deadline(10.0) == pytest.approx(now + 10.0)
+    assert driver.timers.choose_coalesced_deadline(1.0) == pytest.approx(now + 0.8)
+    assert driver.timers.choose_coalesced_deadline(10.0) == pytest.approx(now + 10.0)
 
 
 async def test_timers_that_always_fire_do_not_block_datagrams(start, make, node, peer):

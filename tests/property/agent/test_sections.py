@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.cluster.section_fields import DECODERS, decode_section
-from shoal.agent.config.node_name import is_valid_name
+from shoal.agent.config.node_name import is_valid_node_or_cluster_name
 from shoal.agent.node.sections import (
     ENGINES_BYTES,
     HISTORY_BYTES,
@@ -37,7 +37,7 @@ labels = st.dictionaries(
     st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(max_size=40),
     max_size=12,
 )
-names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,60}", fullmatch=True).filter(is_valid_name)
+names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,60}", fullmatch=True).filter(is_valid_node_or_cluster_name)
 # Text that can be displayed: no control characters, and no separators except a blank.
 shown = st.characters(codec="utf-8", exclude_categories=["C", "Z"]) | st.just(" ")
 records = st.builds(RecordPayload, names, st.text(max_size=20), st.builds(NodeCapabilities, labels))

@@ -5,7 +5,7 @@ from random import Random
 
 import attrs
 import pytest
-from shoal.agent.cluster.section_fields import usage_fields
+from shoal.agent.cluster.section_fields import usage_to_record_fields
 from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
 from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.ledger import ClaimLedger
@@ -50,7 +50,7 @@ class Node:
         """Returns the node as others see it, through the bytes of its section."""
         usage = decode_usage(encode_usage(self.accounting.usage))["usage"]
         vitals = NodeVitals(ram_available_mb=self.measured.free_mb)
-        fields = {"capabilities": self.have, "vitals": vitals, "vitals_at": 0.0, **usage_fields(usage)}
+        fields = {"capabilities": self.have, "vitals": vitals, "vitals_at": 0.0, **usage_to_record_fields(usage)}
         return NodeRecord(node_id=self.name, name=self.name, **fields)
 
     def check_capacity(self):

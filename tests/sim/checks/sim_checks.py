@@ -23,7 +23,7 @@ class Broken(AssertionError):
     """Raised when a simulation violates a property that the gossip protocol guarantees."""
 
 
-def demand(condition, property_name, *details):
+def require(condition, property_name, *details):
     """Raises `Broken` if the condition is false, with a message that names the property and lists the details."""
     if not condition:
         raise Broken(f"{property_name}: " + " ".join(map(str, details)))
@@ -34,7 +34,7 @@ def seeds(usual, *, big):
     return [seed if seed < usual else pytest.param(seed, marks=pytest.mark.big) for seed in range(big)]
 
 
-def rest(count, seed, *, settings=None, network=None, record=b""):
+def established_cluster(count, seed, *, settings=None, network=None, record=b""):
     """Returns a simulated cluster of `count` nodes that already know each other and have no updates to send.
 
     `record` is the payload that each node has published as its description.
@@ -96,7 +96,7 @@ def false_deaths(cluster, dead=()):
 def require_no_deaths(cluster, message):
     """Raises `Broken` with this message if any node has been declared dead."""
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
-    demand(not deaths, message, deaths[:3])
+    require(not deaths, message, deaths[:3])
 
 
 def alive_counts(cluster):
@@ -125,7 +125,7 @@ class MemberTableChecker:
                 self._check(machine, entry, own_statuses)
         ids = len({m.identity.node_id for m in cluster.machines} | set(cluster._index_of))
         for machine in cluster.running_machines():
-            demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
+            require(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
         cluster.call_later(self._every, self._look)
 
     def _check(self, machine, entry, own_statuses):
@@ -142,17 +142,17 @@ class MemberTableChecker:
         if previous is not None and previous != (status, state):
             previous_status, previous_state = previous
             old_order, new_order = precedence_key(previous_status), precedence_key(status)
-            demand(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
+            require(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
             is_revived = previous_state in {State.DEAD, State.LEFT} and state in {State.ALIVE, State.SUSPECT}
             has_higher_version = old_order[:3] < new_order[:3]
-            demand(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
+            require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
 
         # No table may hold a higher version of a member's status than the member itself has issued.
         own_status = own_statuses.get(entry.node_id)
         if own_status is not None and status.rank is not Rank.LEFT:
             version = (status.generation, status.incarnation)
             own_version = (own_status.generation, own_status.incarnation)
-            demand(version <= own_version, "P7 only the owner raises a version", status, own_status)
+            require(version <= own_version, "P7 only the owner raises a version", status, own_status)
 
 
 def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, network=None):
@@ -160,7 +160,7 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
 
     No other node may be declared dead. Returns the seconds that the detection took.
     """
-    cluster = rest(count, seed, settings=settings, network=network)
+    cluster = established_cluster(count, seed, settings=settings, network=network)
     MemberTableChecker(cluster, every=0.5 if count <= 64 else 8.0)
     cluster.run(4.0)
     crashed = cluster.rng.sample(range(count), victims)
@@ -173,18 +173,18 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
 
     is_noticed = cluster.run_until(all_have_noticed, within)
     undetected_counts = sorted(m.node.alive + m.node.suspected - survivors for m in cluster.running_machines())
-    demand(is_noticed, "P14 all dead nodes are declared dead", undetected_counts)
+    require(is_noticed, "P14 all dead nodes are declared dead", undetected_counts)
     detection_seconds = cluster.now - 4.0
 
     cluster.run(10.0)
     false_positives = false_deaths(cluster, crashed)
-    demand(not false_positives, "P5 no other node is declared dead", false_positives[:3])
+    require(not false_positives, "P5 no other node is declared dead", false_positives[:3])
     return detection_seconds
 
 
 def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings=None):
     """Checks that no node is declared dead while the share `loss` of all packets is lost. Returns the cluster."""
-    cluster = rest(count, seed, settings=settings, network=Network(loss=loss))
+    cluster = established_cluster(count, seed, settings=settings, network=Network(loss=loss))
     MemberTableChecker(cluster, every=2.0)
     cluster.run(seconds)
     require_no_deaths(cluster, "P5 packet loss makes no node dead")
@@ -197,7 +197,7 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
     With `noticed`, the stalling processes are frozen, which they can detect afterwards. Otherwise only their incoming
     packets are delayed. Returns the cluster.
     """
-    cluster = rest(count, seed, settings=settings)
+    cluster = established_cluster(count, seed, settings=settings)
     for index in range(stalled):
         if noticed:
             cluster.stall(index, 10.0, working=1.0, until=seconds)
@@ -207,12 +207,12 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
 
     deaths_among_healthy = false_deaths(cluster, range(stalled))
     pairs = [(death.observer, cluster.index_of(death.subject)) for death in deaths_among_healthy]
-    demand(not deaths_among_healthy, "P8 healthy nodes never declare each other dead", pairs)
+    require(not deaths_among_healthy, "P8 healthy nodes never declare each other dead", pairs)
 
     # A stalling node must not declare a healthy node dead either.
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
     deaths_of_healthy = [death for death in deaths if (cluster.index_of(death.subject) or 0) >= stalled]
-    demand(not deaths_of_healthy, "P8 no node declares a healthy node dead", deaths_of_healthy[:3])
+    require(not deaths_of_healthy, "P8 no node declares a healthy node dead", deaths_of_healthy[:3])
     return cluster
 
 
@@ -222,7 +222,7 @@ def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
     Returns the seconds from the end of the faults until the tables were equal.
     """
     settings = settings or Settings.local()
-    cluster = rest(count, seed, settings=settings, record=b"first")
+    cluster = established_cluster(count, seed, settings=settings, record=b"first")
     cluster.seeds = [0, 1]
     MemberTableChecker(cluster)
     faults = Mischief(cluster, seed, until=seconds)
@@ -234,13 +234,13 @@ def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
         return is_none_frozen and cluster.is_converged() and equal_tables(cluster)
 
     is_recovered_in_time = cluster.run_until(has_recovered, 2 * settings.sync_interval)
-    demand(is_recovered_in_time, "P4 tables become equal", differences(cluster), faults.done)
+    require(is_recovered_in_time, "P4 tables become equal", differences(cluster), faults.done)
     return cluster.now - faults.ended_at
 
 
 def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     """Checks that wrong clocks and short pauses get no node declared dead, and that a resumed node accuses nobody."""
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.seeds = [0]
 
     # Make each monotonic clock 10 % too slow or too fast, and each wall clock wrong by ten years.
@@ -256,7 +256,7 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     cluster.run(0.2)
     cluster.restart(1)
     cluster.run(20.0)
-    demand(cluster.is_converged(), "P9 a node restarted with a wrong clock is alive", alive_counts(cluster))
+    require(cluster.is_converged(), "P9 a node restarted with a wrong clock is alive", alive_counts(cluster))
     require_no_deaths(cluster, "P9 clock steps make no node dead")
 
     _check_pause(cluster, 2, cluster.freeze, seconds=3.0)
@@ -277,11 +277,11 @@ def _check_pause(cluster, index, pause, *, seconds):
 
     accusations = cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
     by_resumed_node = [event for event in accusations if event.observer == index and event.at >= resumed_at]
-    demand(not by_resumed_node, "P9 a node accuses nobody after its pause", index, by_resumed_node[:3])
+    require(not by_resumed_node, "P9 a node accuses nobody after its pause", index, by_resumed_node[:3])
     false_positives = false_deaths(cluster, [index])
-    demand(not false_positives, "P9 a pause makes no other node dead", index, false_positives[:3])
-    demand(seconds > 3 or not cluster.changes_of_kind(ChangeKind.FAILED), "P9 a short pause makes no node dead", index)
-    demand(cluster.is_converged(), "P9 the node is alive again within seconds", index, alive_counts(cluster))
+    require(not false_positives, "P9 a pause makes no other node dead", index, false_positives[:3])
+    require(seconds > 3 or not cluster.changes_of_kind(ChangeKind.FAILED), "P9 a short pause makes no node dead", index)
+    require(cluster.is_converged(), "P9 the node is alive again within seconds", index, alive_counts(cluster))
 
 
 def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
@@ -290,7 +290,7 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
     `news` is the number of updates to publish, each on a random node. Returns the 99th percentile of the delay, in
     gossip rounds.
     """
-    cluster = rest(count, seed, network=Network(loss=loss))
+    cluster = established_cluster(count, seed, network=Network(loss=loss))
     cluster.run(5.0)
     delays = []
     for number in range(news):
@@ -300,14 +300,14 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
         cluster.publish(publisher, bytes([number]), SectionKind.SCHEDULE)
         cluster.run(6.0)
         arrival_times = cluster.first_seen_times(ChangeKind.SECTION, publisher)
-        demand(len(arrival_times) == count, "P3 the news reached all nodes", len(arrival_times))
+        require(len(arrival_times) == count, "P3 the news reached all nodes", len(arrival_times))
         delays += [at - published_at for observer, at in arrival_times.items() if observer != publisher]
 
     p99_rounds = sorted(delays)[int(0.99 * len(delays))] / cluster.settings.gossip_tick
     # Allow two rounds more than an ideal broadcast tree needs, and a third if packets are lost.
     ideal_rounds = math.ceil(math.log(count, cluster.settings.fanout + 1))
     max_rounds = ideal_rounds + 2 + (loss > 0)
-    demand(p99_rounds <= max_rounds, "P3 p99 in ticks", p99_rounds, "of", max_rounds)
+    require(p99_rounds <= max_rounds, "P3 p99 in ticks", p99_rounds, "of", max_rounds)
     return p99_rounds
 
 
@@ -316,7 +316,7 @@ def leave_is_known(seed, *, count=128, loss=0.1):
 
     Returns the 99th percentile of the delay, in seconds.
     """
-    cluster = rest(count, seed, network=Network(loss=loss))
+    cluster = established_cluster(count, seed, network=Network(loss=loss))
     cluster.run(5.0)
     leaver, left_at = 7, cluster.now
     cluster.leave(leaver)
@@ -324,9 +324,9 @@ def leave_is_known(seed, *, count=128, loss=0.1):
 
     time_by_observer = cluster.first_seen_times(ChangeKind.LEFT, leaver)
     arrival_times = sorted(at for observer, at in time_by_observer.items() if observer != leaver)
-    demand(len(arrival_times) == count - 1, "P12 all nodes know of the leave", len(arrival_times))
+    require(len(arrival_times) == count - 1, "P12 all nodes know of the leave", len(arrival_times))
     p99_delay = arrival_times[int(0.99 * len(arrival_times))] - left_at
-    demand(p99_delay <= 2.0, "P12 p99 of leaving", p99_delay)
+    require(p99_delay <= 2.0, "P12 p99 of leaving", p99_delay)
     require_no_deaths(cluster, "P12 a leave is not shown as a failure")
     return p99_delay
 
@@ -337,7 +337,7 @@ def partition_heals(seed, *, count=32, seconds=600.0):
     During the partition, no node may declare a node of its own half dead. Returns the seconds from the end of the
     partition until all member tables were equal.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     MemberTableChecker(cluster, every=2.0)
     first_half, second_half = range(count // 2), range(count // 2, count)
     cluster.run(3.0)
@@ -349,13 +349,13 @@ def partition_heals(seed, *, count=32, seconds=600.0):
         for death in cluster.changes_of_kind(ChangeKind.FAILED)
         if (death.observer in first_half) == (cluster.index_of(death.subject) in first_half)
     ]
-    demand(not deaths_in_own_half, "P13 no node is declared dead in its own half", deaths_in_own_half[:3])
+    require(not deaths_in_own_half, "P13 no node is declared dead in its own half", deaths_in_own_half[:3])
     states_across = {cluster.state_seen_by(observer, subject) for observer in first_half for subject in second_half}
-    demand(states_across == {State.DEAD}, "P13 the other half is shown dead", states_across)
+    require(states_across == {State.DEAD}, "P13 the other half is shown dead", states_across)
 
     cluster.heal()
     has_merged = cluster.run_until(lambda: cluster.is_converged() and equal_tables(cluster), 30.0)
-    demand(has_merged, "P13 the halves are one cluster within 30 s", alive_counts(cluster))
+    require(has_merged, "P13 the halves are one cluster within 30 s", alive_counts(cluster))
     return cluster.now - seconds - 3.0
 
 
@@ -364,7 +364,7 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
 
     All nodes must show each other alive in `within` seconds after that period. Returns the seconds that this took.
     """
-    cluster = rest(count, seed, network=Network(loss=loss), record=bytes(440))
+    cluster = established_cluster(count, seed, network=Network(loss=loss), record=bytes(440))
     cluster.seeds = [0, 1, 2]
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.run(3.0)
@@ -377,16 +377,20 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
     for index in range(count):
         cluster.call_later(over * cluster.rng.random(), restart, index)
     cluster.run(over)
-    demand(cluster.run_until(lambda: meshed(cluster), within), "P11 all nodes know each other", holes(cluster))
+    require(
+        cluster.run_until(lambda: is_fully_connected(cluster), within),
+        "P11 all nodes know each other",
+        stale_member_pairs(cluster),
+    )
     return cluster.now - over - 3.0
 
 
-def meshed(cluster):
+def is_fully_connected(cluster):
     """Returns True if every running node shows every running node as alive, and knows of its latest restart."""
-    return not holes(cluster, most=1)
+    return not stale_member_pairs(cluster, most=1)
 
 
-def holes(cluster, most=5):
+def stale_member_pairs(cluster, most=5):
     """Returns up to `most` pairs (observer, subject) of running nodes where the observer's member table is wrong.
 
     The table is wrong if it does not show the subject as alive, or has missed the subject's latest restart.

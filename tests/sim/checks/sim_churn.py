@@ -7,7 +7,7 @@ from random import Random
 
 from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
-from sim_checks import demand, rest
+from sim_checks import established_cluster, require
 
 # The components of a gossip node whose collections are measured.
 _MEASURED_COMPONENTS = (
@@ -42,7 +42,7 @@ def rows_are_bounded(cluster):
     """Checks that no member table has more entries than there have been node ids in the cluster."""
     ids = len(cluster._index_of)
     for machine in cluster.running_machines():
-        demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
+        require(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
 
 
 def churn(seed, *, hours=24.0, count=8, settings=None):
@@ -60,7 +60,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
         reap_after=1800.0,
         forget_after=7200.0,
     )
-    cluster = rest(count, seed, settings=settings, network=Network(loss=0.02))
+    cluster = established_cluster(count, seed, settings=settings, network=Network(loss=0.02))
     cluster.seeds = [0, 1]
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     duration = hours * 3600.0
@@ -108,7 +108,7 @@ def stays_flat(seed, **churn_options):
     The check compares the sizes at half time with the sizes at the end. Keyword arguments are passed to `churn`.
     """
     half_time_sizes, final_sizes, events = churn(seed, **churn_options)
-    demand(events <= 16 * 8, "P10 timers", events)
+    require(events <= 16 * 8, "P10 timers", events)
     for name, size in final_sizes.items():
         # Allow 50 % growth as normal variation. A collection that leaks would double between half time and the end.
-        demand(size <= max(1.5 * half_time_sizes[name], 32), "P10 grows", name, half_time_sizes[name], size)
+        require(size <= max(1.5 * half_time_sizes[name], 32), "P10 grows", name, half_time_sizes[name], size)

@@ -18,7 +18,7 @@ from shoal.gossip.values.effects import Changed
 from shoal.placement.nodes.runtimes import Runtime
 from shoal.placement.resources.stock import Holder
 from shoal.placement.resources.usage import GpuUsage, Shape, Usage
-from sim_checks import false_deaths, rest
+from sim_checks import established_cluster, false_deaths
 
 CLAIMS = SectionKind.CLAIMS
 _OBSERVERS = 40
@@ -104,7 +104,7 @@ class BusyCluster:
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
         """Builds a cluster of `count` nodes, and starts the random changes whose delivery will be timed."""
-        self.cluster = rest(count, seed, network=network, record=bytes(440))
+        self.cluster = established_cluster(count, seed, network=network, record=bytes(440))
         self.cluster.recorded_kinds = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
         self.observers = set(range(max(0, count - _OBSERVERS), count))
         self.dead = set()
@@ -164,12 +164,14 @@ class BusyCluster:
         for effect in effects if machine.index in self.observers else ():
             if type(effect) is Changed and effect.section == self._kind:
                 owner = self.cluster.index_of(effect.node_id)
-                self._arrived(owner, machine.index, self._serial_by_payload[owner, self._held(owner, machine.index)])
+                self._record_arrival(
+                    owner, machine.index, self._serial_by_payload[owner, self._held(owner, machine.index)]
+                )
 
     def _held(self, owner, observer):
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
-    def _arrived(self, owner, observer, serial):
+    def _record_arrival(self, owner, observer, serial):
         """Records that the node `observer` now has the node `owner`'s first `serial` changes, and their delays."""
         if owner != observer and owner not in self.dead:
             news = self._change_times[owner][self._received_serial[owner, observer] : serial]
@@ -195,7 +197,7 @@ class BusyCluster:
         # Count each change that has still not arrived as if it arrived now.
         for owner, change_times in self._change_times.items():
             for observer in self.observers:
-                self._arrived(owner, observer, len(change_times))
+                self._record_arrival(owner, observer, len(change_times))
 
         delays = sorted(self._delays)
         median, p99, longest = (delays[int(quantile * (len(delays) - 1))] for quantile in (0.5, 0.99, 1))

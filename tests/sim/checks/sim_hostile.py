@@ -19,7 +19,7 @@ from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrameCodec
 from shoal.gossip.wire.messages import DeltaBatch, MemberRow, SectionAdvert, SectionUpdate, SectionVersion, SenderStatus
-from sim_checks import demand, rest
+from sim_checks import established_cluster, require
 
 _FRAMES = PlainFrameCodec("shoal")
 _RECORD, _SCHEDULE = SectionKind.RECORD, SectionKind.SCHEDULE
@@ -46,8 +46,15 @@ class Liar:
         """Sends a random kind of forged message to all honest nodes every 0.2 s, until the end time."""
         if self._cluster.now >= self._until:
             return
-        about_sections = (self._section, self._withdrawn, self._kinds, self._update, self._batch)
-        lies = (self._invent, self._accuse, self._forge_higher_version, *about_sections, self._vitals, self._push)
+        about_sections = (self._section, self._forge_cordon, self._forge_section_kinds, self._update, self._batch)
+        lies = (
+            self._announce_invented_members,
+            self._accuse,
+            self._forge_higher_version,
+            *about_sections,
+            self._vitals,
+            self._push,
+        )
         lie = self._chance.choice(lies)
         self.told[lie.__name__] += 1
         for victim in self._honest():
@@ -57,15 +64,15 @@ class Liar:
     def fill_tables(self):
         """Announces members that do not exist, until the member table of every running node is full."""
         while not all(machine.node.is_full for machine in self._cluster.running_machines()):
-            demand(self._cluster.now < self._until, "the tables become full")
+            require(self._cluster.now < self._until, "the tables become full")
             for victim in self._honest():
-                self._invent(victim)
+                self._announce_invented_members(victim)
             self._cluster.run(0.3)
 
     def _honest(self):
         return [machine for machine in self._cluster.running_machines() if machine is not self._me]
 
-    def _say(self, victim, *parts):
+    def _send_gossip(self, victim, *parts):
         me = self._me.node.identity
         data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(me.node_id, me.generation, 0), parts))
         self._cluster.inject_datagram(victim.index, data, self._me.address)
@@ -74,9 +81,9 @@ class Liar:
         """Returns a random honest node's own entry in its member table, as the basis for a forged message about it."""
         return self._chance.choice(self._honest()).node._core.me
 
-    def _invent(self, victim):
+    def _announce_invented_members(self, victim):
         rows = [self._pack_invented_member() for _ in range(20)]
-        self._say(victim, *rows)
+        self._send_gossip(victim, *rows)
 
     def _pack_invented_member(self):
         place = (f"10.200.{self._chance.randrange(250)}.{self._chance.randrange(250)}", 7931)
@@ -85,30 +92,34 @@ class Liar:
     def _accuse(self, victim):
         claim = self._random_honest_member().status
         accusers = tuple(sorted(self._chance.randbytes(8) for _ in range(3)))
-        self._say(victim, items.pack_row(MemberRow(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
-        self._say(victim, items.pack_row(MemberRow(self._random_honest_member().status._replace(rank=Rank.DEAD))))
+        self._send_gossip(victim, items.pack_row(MemberRow(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
+        self._send_gossip(
+            victim, items.pack_row(MemberRow(self._random_honest_member().status._replace(rank=Rank.DEAD)))
+        )
 
     def _forge_higher_version(self, victim):
         claim = self._random_honest_member().status
         incarnation = self._chance.choice(_INCARNATIONS)
-        self._say(victim, items.pack_row(MemberRow(claim._replace(incarnation=incarnation))))
+        self._send_gossip(victim, items.pack_row(MemberRow(claim._replace(incarnation=incarnation))))
         generation = self._chance.choice((claim.generation + 1, GENERATION_LIMIT - 1))
         if self._chance.random() < 0.1:
-            self._say(victim, items.pack_row(MemberRow(claim._replace(generation=generation))))
+            self._send_gossip(victim, items.pack_row(MemberRow(claim._replace(generation=generation))))
 
     def _section(self, victim):
         owner = self._random_honest_member()
         version = self._chance.choice(_VERSIONS)
         lie = Section(owner.status.generation, version, items.section_digest(b"lie"), b"lie")
-        self._say(victim, items.pack_section(owner.node_id, _RECORD, lie))
-        self._say(victim, items.pack_row(MemberRow(owner.status, (SectionVersion(_RECORD, version, b"\xff" * 8),))))
+        self._send_gossip(victim, items.pack_section(owner.node_id, _RECORD, lie))
+        self._send_gossip(
+            victim, items.pack_row(MemberRow(owner.status, (SectionVersion(_RECORD, version, b"\xff" * 8),)))
+        )
 
-    def _withdrawn(self, victim):
+    def _forge_cordon(self, victim):
         owner = self._random_honest_member()
         lie = Section(
             owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"cordon"), b"cordon"
         )
-        self._say(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
+        self._send_gossip(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
 
     def _update(self, victim):
         """Sends two lies to the node `victim` about the data that a random honest member has published.
@@ -121,7 +132,7 @@ class Liar:
         data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(*owner.status[:3]), [update]))
         self._cluster.inject_datagram(victim.index, data, owner.status.address)
         head = SectionVersion(SectionKind.RUNTIMES, version, b"\xff" * 8)
-        self._say(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
+        self._send_gossip(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
 
     def _batch(self, victim):
         """Sends `victim` forged messages of the sub-protocol that relays the nodes' changes in numbered batches."""
@@ -132,26 +143,26 @@ class Liar:
         batch = DeltaBatch(number, owner.node_id, (forged_change, garbled_change), queued_seconds=600)
 
         # Ask the victim to relay the forged batch to all nodes.
-        self._say(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))
+        self._send_gossip(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))
         # Offer the forged change for inclusion in a later batch.
-        self._say(victim, items.pack_item(items.OFFER, items.pack_delta(forged_change)))
+        self._send_gossip(victim, items.pack_item(items.OFFER, items.pack_delta(forged_change)))
         # Request the same batch 16 times, and pretend to have a batch that does not exist.
         request = items.pack_batch_numbers(items.MISSED, [number] * 16)
-        self._say(victim, request, items.pack_batch_numbers(items.HELD, [number + 1]))
+        self._send_gossip(victim, request, items.pack_batch_numbers(items.HELD, [number + 1]))
 
-    def _kinds(self, victim):
+    def _forge_section_kinds(self, victim):
         """Sends a member table entry that lists 15 kinds of published data, the maximum, including unused kinds."""
         owner, first = self._random_honest_member(), self._chance.choice((0, 1, 16, 241))
         heads = tuple(
             SectionVersion(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15)
         )
-        self._say(victim, items.pack_row(MemberRow(owner.status, heads)))
+        self._send_gossip(victim, items.pack_row(MemberRow(owner.status, heads)))
 
     def _vitals(self, victim):
         owner = self._random_honest_member()
         packed = Vitals(counter=self._chance.choice(_VERSIONS) % ((1 << 32) - 1), load1_centi=0).pack()
         for generation in (owner.status.generation, GENERATION_LIMIT - 1):
-            self._say(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
+            self._send_gossip(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
 
     def _push(self, victim):
         """With a probability of 10 %, sends the node `victim` a member table with thousands of invented members."""
@@ -172,7 +183,7 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
     No honest node may declare another honest node dead. Their member tables must be correct `afterwards` seconds after
     the last forged message. Returns the `Liar`.
     """
-    cluster = rest(count, seed, record=b"true")
+    cluster = established_cluster(count, seed, record=b"true")
     # Give each node a distinct load, so that a forged load measurement can be recognised.
     for machine in cluster.machines:
         cluster.execute(machine, machine.node.set_vitals(Vitals(load1_centi=100 + machine.index), 0.5))
@@ -184,17 +195,17 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
     honest_ids = {machine.node.identity.node_id for machine in honest}
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
     honest_deaths = [death for death in deaths if death.subject in honest_ids and death.observer != liar_index]
-    demand(not honest_deaths, "P17 no honest node is shown dead", honest_deaths[:3])
+    require(not honest_deaths, "P17 no honest node is shown dead", honest_deaths[:3])
     for observer in honest:
         table = observer.node._core.table
-        demand(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
+        require(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
         for subject in honest:
             _check_entry_matches_owner(observer, subject)
-    demand(liar.peak <= 2 * NEW_IDS_PER_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
+    require(liar.peak <= 2 * NEW_IDS_PER_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
     return liar
 
 
-def flooded(seed, count, most):
+def cluster_full_of_invented_members(seed, count, most):
     """Returns a cluster of `count` nodes whose member tables are full of invented members.
 
     `most` is the maximum number of entries in a member table.
@@ -212,7 +223,7 @@ def _check_no_real_node_declared_dead(cluster):
     deaths = [
         change for change in cluster.changes_of_kind(ChangeKind.FAILED) if cluster.index_of(change.subject) is not None
     ]
-    demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
+    require(not deaths, "P17 no honest node is shown dead", deaths[:3])
 
 
 def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
@@ -220,7 +231,7 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
 
     Returns the seconds until every old node had the new node's data, and the new node showed every old node alive.
     """
-    cluster = flooded(seed, count, most)
+    cluster = cluster_full_of_invented_members(seed, count, most)
     began_at, new = cluster.now, cluster.add().index
     cluster.start([new])
     cluster.run(0.001)
@@ -231,7 +242,7 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
             cluster.section_seen_by(old, new) and cluster.state_seen_by(new, old) is State.ALIVE for old in range(count)
         )
 
-    demand(cluster.run_until(has_joined, within), "P17 invented members keep no real node out")
+    require(cluster.run_until(has_joined, within), "P17 invented members keep no real node out")
     _check_no_real_node_declared_dead(cluster)
     return cluster.now - began_at
 
@@ -242,13 +253,13 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
     No invented member may be shown alive after `within` seconds. All invented members must be declared dead one
     suspicion timeout later. Returns the seconds until no invented member was shown alive.
     """
-    cluster = flooded(seed, count, most)
+    cluster = cluster_full_of_invented_members(seed, count, most)
     began, nodes = cluster.now, [machine.node for machine in cluster.machines]
     found_out = cluster.run_until(lambda: all(node.alive == count for node in nodes), within)
-    demand(found_out, "P17 invented members are not shown alive", [node.alive for node in nodes])
+    require(found_out, "P17 invented members are not shown alive", [node.alive for node in nodes])
     took = cluster.now - began
     cluster.run(suspicion_timeout(nodes[0].settings, most, 0))
-    demand(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
+    require(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
     _check_no_real_node_declared_dead(cluster)
     return took
 
@@ -256,14 +267,14 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
 def _check_entry_matches_owner(observer, owner):
     """Checks that what the node `observer` knows about the node `owner` matches what `owner` says about itself."""
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
-    demand(shown is not None, "P17 an honest node is known", observer.index, owner.index)
-    demand(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)
+    require(shown is not None, "P17 an honest node is known", observer.index, owner.index)
+    require(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)
     same = (shown.generation, shown.incarnation) == (truth.generation, truth.incarnation)
-    demand(same, "P17 its claim is its own", shown.generation, shown.incarnation, truth.generation, truth.incarnation)
+    require(same, "P17 its claim is its own", shown.generation, shown.incarnation, truth.generation, truth.incarnation)
     for kind, section in truth.sections.items():
         held = shown.sections.get(kind)
-        demand(held == section, "P17 its sections are its own", observer.index, owner.index, kind, held, section)
+        require(held == section, "P17 its sections are its own", observer.index, owner.index, kind, held, section)
     of_now = {kind for kind, held in shown.sections.items() if held.generation == shown.generation and held.payload}
-    demand(of_now <= set(truth.sections), "P17 it has no section that it did not publish", of_now)
+    require(of_now <= set(truth.sections), "P17 it has no section that it did not publish", of_now)
     if observer is not owner and shown.vitals is not None:
-        demand(shown.vitals.load1_centi == truth.vitals.load1_centi, "P17 its vitals are its own", shown.vitals)
+        require(shown.vitals.load1_centi == truth.vitals.load1_centi, "P17 its vitals are its own", shown.vitals)

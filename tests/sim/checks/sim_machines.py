@@ -144,7 +144,7 @@ class Machine:
         """Changes the machine's IP address to `host`. A running agent rebinds and announces the new address."""
         self.host = host
         if self.agent:
-            self.agent.parts.address_watcher._rebind_if_changed(ChosenHost(host))
+            self.agent.parts.address_watcher._rebind_if_host_changed(ChosenHost(host))
             self.agent.parts.address_watcher._announce_new_address((host, PORT))
 
     async def call(self, name, **arguments):
@@ -252,12 +252,12 @@ class Lab:
             self.clock.jump(min(seconds, 1.1 * DAY))
             seconds -= 1.1 * DAY
             for machine in self.running:
-                machine.agent.parts.driver._awake_at = trio.current_time()
+                machine.agent.parts.driver._last_resumed_at = trio.current_time()
                 if len(machine.cluster()) > 1:
                     machine.agent.parts.node._core.health.last_contact = trio.current_time()
             await trio.sleep(5)
 
-    async def _ask(self, to, payload, within, _zone, *, source, **_):
+    async def _send_tcp_request(self, to, payload, within, _zone, *, source, **_):
         """Simulates a TCP request to the address `to`, which times out after `within` seconds if no agent listens
         there.
         """
@@ -290,8 +290,8 @@ class Lab:
         # Keep all network traffic in memory, and run the work of other threads in the calling thread.
         patch(endpoint, "bind_udp_and_tcp", lambda host, _port: 2 * (FakeSocket(self, host),))
         patch(driver, "TcpServer", FakeSocket.as_server)
-        patch(driver, "send_tcp_request", self._ask)
-        patch(clone_check, "send_tcp_request", self._ask)
+        patch(driver, "send_tcp_request", self._send_tcp_request)
+        patch(clone_check, "send_tcp_request", self._send_tcp_request)
         patch(trio.socket, "getaddrinfo", self._resolve)
         patch(trio.to_thread, "run_sync", in_this_thread)
         patch(links.LinkClassifier, "link_to", lambda *_: ("", False))

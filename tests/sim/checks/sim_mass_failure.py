@@ -86,7 +86,7 @@ def all_show(cluster, alive):
     return all(machine.node.alive == alive and not machine.node.suspected for machine in cluster.running_machines())
 
 
-def follow(cluster, is_over, is_false=lambda _observer, _subject: True):
+def measure_until(cluster, is_over, is_false=lambda _observer, _subject: True):
     """Runs the cluster until `is_over()` is true or the time limit is reached, and returns the measurements.
 
     `is_false(observer, subject)` says whether the node `observer` was wrong to declare the node `subject` dead.
@@ -114,12 +114,14 @@ def power_off(cluster, share=0.5):
     victims = set(cluster.rng.sample(range(count), round(share * count)))
     for victim in victims:
         cluster.power_off(victim)
-    return follow(cluster, lambda: all_show(cluster, count - len(victims)), lambda _, subject: subject not in victims)
+    return measure_until(
+        cluster, lambda: all_show(cluster, count - len(victims)), lambda _, subject: subject not in victims
+    )
 
 
 def split(cluster):
     """Partitions the network into halves, and measures how each half detects that the other half is gone."""
-    return follow(cluster, lambda: all_show(cluster, len(cluster.machines) // 2), cut_in_halves(cluster))
+    return measure_until(cluster, lambda: all_show(cluster, len(cluster.machines) // 2), cut_in_halves(cluster))
 
 
 def heal(cluster, seconds=40.0):
@@ -127,7 +129,7 @@ def heal(cluster, seconds=40.0):
     in_one_half = cut_in_halves(cluster)
     cluster.run(seconds)
     cluster.heal()
-    return follow(cluster, lambda: all_show(cluster, len(cluster.machines)), in_one_half)
+    return measure_until(cluster, lambda: all_show(cluster, len(cluster.machines)), in_one_half)
 
 
 def short_split(cluster, seconds=6.0):
@@ -135,7 +137,7 @@ def short_split(cluster, seconds=6.0):
     cut_in_halves(cluster)
     cluster.call_later(seconds, cluster.heal)
     end = cluster.now + seconds
-    return follow(cluster, lambda: cluster.now > end and all_show(cluster, len(cluster.machines)))
+    return measure_until(cluster, lambda: cluster.now > end and all_show(cluster, len(cluster.machines)))
 
 
 def stalls(cluster, seconds=30.0):
@@ -146,7 +148,7 @@ def stalls(cluster, seconds=30.0):
     end, stalled = cluster.now + seconds, len(cluster.machines) // 4
     for index in range(stalled):
         cluster.stall(index, 10.0, working=10.0, until=end)
-    return follow(cluster, lambda: cluster.now >= end, lambda _, subject: subject >= stalled)
+    return measure_until(cluster, lambda: cluster.now >= end, lambda _, subject: subject >= stalled)
 
 
 def loss(cluster, seconds=30.0):
@@ -158,4 +160,4 @@ def loss(cluster, seconds=30.0):
     cluster.network = Network(loss=0.25)
     for machine in cluster.machines:
         machine.node._core.settings = Settings.lan(tcp_fallback=False)
-    return follow(cluster, lambda: cluster.now >= end)
+    return measure_until(cluster, lambda: cluster.now >= end)

@@ -41,7 +41,7 @@ class Mischief:
             self._leave,
             self._cut,
             self._block_one_way,
-            self._udp,
+            self._block_udp,
             self._heal,
             self._publish,
         ]
@@ -94,7 +94,7 @@ class Mischief:
     def _block_one_way(self):
         self._cluster.partitions.block(self._random_machine_indexes(), self._random_machine_indexes())
 
-    def _udp(self):
+    def _block_udp(self):
         self._cluster.partitions.block(self._random_machine_indexes(), self._random_machine_indexes(), streams=False)
 
     def _heal(self):

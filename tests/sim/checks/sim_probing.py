@@ -10,7 +10,7 @@ from shoal.gossip import ChangeKind
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import HEADER_BYTES, PlainFrameCodec
 from shoal.gossip.wire.messages import ANY_NODE_ID, Ping
-from sim_checks import demand, rest
+from sim_checks import established_cluster, require
 
 FRAMES = PlainFrameCodec("shoal")
 
@@ -36,7 +36,7 @@ def crash_once(count, seed):
 
     The delays are in seconds, and the probe interval is one second.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(3.0 + 7.0 * cluster.rng.random())
     cluster.observed_changes.clear()
     sent_pings = pings(cluster)
@@ -44,7 +44,7 @@ def crash_once(count, seed):
     crashed_at, crashed_id = cluster.now, cluster.machines[0].identity.node_id
 
     is_suspected = cluster.run_until(lambda: bool(cluster.changes_of_kind(ChangeKind.SUSPECTED)), 2.0 * count + 10.0)
-    demand(is_suspected, "P1 nobody suspects it")
+    require(is_suspected, "P1 nobody suspects it")
     first_ping_at = min(sent_at for sent_at, _, target_id in sent_pings if target_id == crashed_id)
     first_suspicion_at = cluster.changes_of_kind(ChangeKind.SUSPECTED)[0].at
     return first_ping_at - crashed_at, first_suspicion_at - crashed_at
@@ -60,11 +60,11 @@ def first_ping_comes_soon(seed, *, count=3, runs=120):
     the first ping comes after 2 / e = 0.74 T on average. In a small cluster it comes earlier.
     """
     first, suspected = zip(*(crash_once(count, seed * runs + run) for run in range(runs)), strict=True)
-    demand(max(first) <= 2.0, "P1 latest of first pings", max(first))
+    require(max(first) <= 2.0, "P1 latest of first pings", max(first))
     # Let the mean exceed its expected value by three standard errors. The standard deviation of the time until the
     # first ping is below half a probe interval.
-    demand(mean(first) <= 2 / math.e + 1.5 / math.sqrt(runs), "P1 mean of first pings", mean(first))
-    demand(mean(first) < mean(suspected) <= 1.2, "P1 mean of first suspicions", mean(suspected))
+    require(mean(first) <= 2 / math.e + 1.5 / math.sqrt(runs), "P1 mean of first pings", mean(first))
+    require(mean(first) < mean(suspected) <= 1.2, "P1 mean of first suspicions", mean(suspected))
 
 
 def everybody_is_probed(seed, *, count=12, newcomers=3):
@@ -72,7 +72,7 @@ def everybody_is_probed(seed, *, count=12, newcomers=3):
 
     During the run, `newcomers` further nodes join. N is the total number of nodes, and a probe interval is one second.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.seeds = [0]
     sent_pings = pings(cluster)
     cluster.run(40.0)
@@ -88,5 +88,5 @@ def everybody_is_probed(seed, *, count=12, newcomers=3):
     total = count + newcomers
     for (sender, target), times in ping_times_by_pair.items():
         gaps = [later - earlier for earlier, later in zip(times, [*times[1:], cluster.now], strict=True)]
-        demand(max(gaps) <= 2 * total - 1, "P2 periods between two probes", sender, target, max(gaps))
-    demand(len(ping_times_by_pair) == count * (total - 1), "P2 all are probed by all", len(ping_times_by_pair))
+        require(max(gaps) <= 2 * total - 1, "P2 periods between two probes", sender, target, max(gaps))
+    require(len(ping_times_by_pair) == count * (total - 1), "P2 all are probed by all", len(ping_times_by_pair))

@@ -7,7 +7,7 @@ refusal from a firewall, or during a short restart, must not cause a node to be 
 from __future__ import annotations
 
 from shoal.gossip import ChangeKind
-from sim_checks import demand, require_no_deaths, rest
+from sim_checks import established_cluster, require, require_no_deaths
 
 
 def crash_times(seed, *, count=64, crashes=4, **cluster_options):
@@ -16,7 +16,7 @@ def crash_times(seed, *, count=64, crashes=4, **cluster_options):
     Returns a pair for each crash: the seconds until the first node suspected the agent, and the seconds until the last
     node declared the agent dead.
     """
-    cluster = rest(count, seed, **cluster_options)
+    cluster = established_cluster(count, seed, **cluster_options)
     cluster.run(10.0)
     delays = []
     for victim in range(10, 10 + crashes):
@@ -26,7 +26,7 @@ def crash_times(seed, *, count=64, crashes=4, **cluster_options):
         cluster.run(20.0)
         death_times = cluster.first_seen_times(ChangeKind.FAILED, victim)
         unaware_nodes = {machine.index for machine in cluster.running_machines()} - set(death_times)
-        demand(not unaware_nodes, "P15 all nodes notice a crash", unaware_nodes)
+        require(not unaware_nodes, "P15 all nodes notice a crash", unaware_nodes)
         suspicion_times = cluster.first_seen_times(ChangeKind.SUSPECTED, victim)
         delays.append((min(suspicion_times.values()) - crashed_at, max(death_times.values()) - crashed_at))
     return delays
@@ -38,7 +38,7 @@ def killed_agent_is_dead_soon(seed, *, count=32):
     The time is not measured from the kill, because the delay until the first ping is random.
     """
     times = crash_times(seed, count=count, crashes=2)
-    demand(max(last - first for first, last in times) <= 4.5, "P15 a killed agent is shown dead soon", times)
+    require(max(last - first for first, last in times) <= 4.5, "P15 a killed agent is shown dead soon", times)
 
 
 def silent_machine_gets_the_full_suspicion(seed, *, count=32):
@@ -46,16 +46,16 @@ def silent_machine_gets_the_full_suspicion(seed, *, count=32):
 
     A shorter timeout applies only to a machine that actively refuses packets.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     victim = 7
     cluster.power_off(victim)
     cluster.run(30.0)
     first_suspected_at = min(cluster.first_seen_times(ChangeKind.SUSPECTED, victim).values())
     death_times = cluster.first_seen_times(ChangeKind.FAILED, victim)
-    demand(set(death_times) == set(range(count)) - {victim}, "P14 all nodes notice it", death_times)
+    require(set(death_times) == set(range(count)) - {victim}, "P14 all nodes notice it", death_times)
     suspected_seconds = min(death_times.values()) - first_suspected_at
-    demand(
+    require(
         suspected_seconds > 4.5, "P15 a silent machine does not count as one that refuses packets", suspected_seconds
     )
 
@@ -66,7 +66,7 @@ def filters_make_no_node_dead(seed, *, count=64, share=1.0, seconds=60.0, both=F
     With `both`, those nodes also reject the packets of machine 0. With `tracking`, the firewalls are stateful, and let
     replies in.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     others = range(1, 1 + max(1, round(share * (count - 1))))
     cluster.partitions.reject(others, [0], tracking=tracking)
@@ -81,7 +81,7 @@ def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
 
     Three agents are restarted in turn, and every other node must report each restart.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
     for victim in (5, 6, 7):
@@ -91,5 +91,5 @@ def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
         cluster.run(8.0)
     require_no_deaths(cluster, "P15 a restarted agent is never shown dead")
     restart_reports = {(event.observer, event.subject) for event in cluster.changes_of_kind(ChangeKind.REPLACED)}
-    demand(len(restart_reports) >= 3 * (count - 1), "P15 all nodes see the replacement", len(restart_reports))
-    demand(cluster.is_converged(), "P15 all nodes are alive again")
+    require(len(restart_reports) >= 3 * (count - 1), "P15 all nodes see the replacement", len(restart_reports))
+    require(cluster.is_converged(), "P15 all nodes are alive again")

@@ -14,13 +14,21 @@ from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrameCodec
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.messages import MemberRow, SenderStatus
-from sim_checks import alive_counts, demand, equal_tables, false_deaths, meshed, require_no_deaths, rest
+from sim_checks import (
+    alive_counts,
+    equal_tables,
+    established_cluster,
+    false_deaths,
+    is_fully_connected,
+    require,
+    require_no_deaths,
+)
 
 FRAMES = PlainFrameCodec("shoal")
-FOREIGN = ("10.9.9.9", 7931)
+OUTSIDE_ADDRESS = ("10.9.9.9", 7931)
 
 
-def claim_of(cluster, index):
+def own_status_of(cluster, index):
     """Returns the gossip status that the node with this index reports for itself, including its version numbers."""
     return cluster.machines[index].node._core.me.status
 
@@ -39,17 +47,19 @@ def inject(cluster, to, sender, *claims, source=None):
 
     The packet appears to come from the node with the index `sender`. `source` overrides the packet's source address.
     """
-    cluster.inject_datagram(to, forged(claim_of(cluster, sender), *claims), source or cluster.machines[sender].address)
+    cluster.inject_datagram(
+        to, forged(own_status_of(cluster, sender), *claims), source or cluster.machines[sender].address
+    )
 
 
 def reported_death_is_refuted(seed, *, count=16):
     """Checks that a forged report of a node's death is refuted by that node, and that no node is declared dead."""
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
-    inject(cluster, 2, 3, claim_of(cluster, 5)._replace(rank=Rank.DEAD))
+    inject(cluster, 2, 3, own_status_of(cluster, 5)._replace(rank=Rank.DEAD))
     cluster.run(30.0)
     require_no_deaths(cluster, "P7 a reported death alone makes no node dead")
-    demand(claim_of(cluster, 5).incarnation == 1, "the accused node refutes", claim_of(cluster, 5))
+    require(own_status_of(cluster, 5).incarnation == 1, "the accused node refutes", own_status_of(cluster, 5))
 
 
 def claims_of_dead_nodes_are_ignored(seed, *, count=16):
@@ -57,7 +67,7 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
 
     This scenario comes from issue 15894 of the DAOS project.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     dead_node = 1
     cluster.crash(dead_node)
@@ -66,12 +76,14 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
 
     # In the dead node's name, tell each node that its peers are dead.
     for receiver in range(2, count):
-        reports = [claim_of(cluster, peer)._replace(rank=Rank.DEAD) for peer in range(2, count) if peer != receiver]
+        reports = [
+            own_status_of(cluster, peer)._replace(rank=Rank.DEAD) for peer in range(2, count) if peer != receiver
+        ]
         inject(cluster, receiver, dead_node, *reports)
     cluster.run(20.0)
     accusations = cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
     false_accusations = [event for event in accusations if cluster.index_of(event.subject) != dead_node]
-    demand(not false_accusations, "daos#15894 claims of a dead node are ignored", false_accusations[:3])
+    require(not false_accusations, "daos#15894 claims of a dead node are ignored", false_accusations[:3])
 
 
 def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
@@ -80,12 +92,12 @@ def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
     The node must assume that its own connection has failed. `seconds` must be less than twice the minimum suspicion
     timeout.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     cluster.partitions.block_inbound([3])
     cluster.run(seconds)
     accused = [h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED) if cluster.index_of(h.subject) != 3]
-    demand(not accused, "a node without a witness accuses nobody", accused[:3])
+    require(not accused, "a node without a witness accuses nobody", accused[:3])
 
 
 def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
@@ -94,33 +106,33 @@ def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
     The node must notice that it is isolated, and its suspicions must not make the healthy nodes declare each other
     dead.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     deaf_index = 3
     cluster.partitions.block_inbound([deaf_index])
     deaf_node = cluster.machines[deaf_index].node
     cluster.run(min_suspicion_timeout(cluster.settings, count) + 2.0)
-    demand(deaf_node.isolated, "isolated after the shortest suspicion")
+    require(deaf_node.isolated, "isolated after the shortest suspicion")
 
     end = cluster.now + seconds
     while cluster.now < end:
         cluster.run(0.5)
         limit = max_unconfirmed_suspicions(deaf_node._core.table.cluster_size)
-        demand(deaf_node.suspected <= limit, "budget of unconfirmed suspicions", deaf_node.suspected, limit)
+        require(deaf_node.suspected <= limit, "budget of unconfirmed suspicions", deaf_node.suspected, limit)
     false_positives = false_deaths(cluster, [deaf_index])
-    demand(not false_positives, "an isolated node makes no other node dead", false_positives[:3])
+    require(not false_positives, "an isolated node makes no other node dead", false_positives[:3])
 
 
 def refuted_is_no_death(seed, *, count=12):
     """Checks that a briefly frozen node is suspected, but refutes the suspicion in time and is never declared dead."""
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     for _ in range(6):
         cluster.freeze(4, 3.4)
         cluster.run(30.0)
         require_no_deaths(cluster, "P9 a node that refutes in time is never shown dead")
-    demand(cluster.changes_of_kind(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
-    demand(meshed(cluster), "all alive at the end")
+    require(cluster.changes_of_kind(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
+    require(is_fully_connected(cluster), "all alive at the end")
 
 
 def restart_is_one_replacement(seed, *, count=16):
@@ -128,7 +140,7 @@ def restart_is_one_replacement(seed, *, count=16):
 
     Returns the seconds from the restart until the last node has noticed the restart.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
     cluster.crash(5)
@@ -138,19 +150,19 @@ def restart_is_one_replacement(seed, *, count=16):
     cluster.run(20.0)
     events = sorted((h.observer, h.what.value) for h in cluster.observed_changes if h.observer != 5)
     expected = sorted((i, what) for i in range(count) if i != 5 for what in ("address", "replaced"))
-    demand(events == expected, "one replacement for everybody", events[:4])
+    require(events == expected, "one replacement for everybody", events[:4])
     return max(cluster.first_seen_times(ChangeKind.REPLACED, 5).values()) - at
 
 
 def news_is_sent_a_limited_number_of_times(seed, *, count=16):
     """Checks that nodes stop retransmitting an update: 10 s after a few updates, all broadcast queues must be empty."""
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(2.0)
     for index in range(4):
         cluster.publish(index, bytes(100), SectionKind.SCHEDULE)
     cluster.run(10.0)
     queued = [len(m.node._parts.broadcaster) for m in cluster.machines]
-    demand(not any(queued), "queues drain to 0", queued)
+    require(not any(queued), "queues drain to 0", queued)
 
 
 def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
@@ -158,7 +170,7 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
 
     The nodes must start that sync as soon as their tables stop changing, long before the periodic sync is due.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(40.0)
 
     # Publish an update, but lose both its first packets and its queued retransmissions.
@@ -172,9 +184,9 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
 
-    demand(not equal_tables(cluster), "the scenario makes the tables differ")
+    require(not equal_tables(cluster), "the scenario makes the tables differ")
     is_repaired = cluster.run_until(lambda: equal_tables(cluster), within)
-    demand(is_repaired, "P4 quiet tables become equal by a sync", cluster.now)
+    require(is_repaired, "P4 quiet tables become equal by a sync", cluster.now)
 
 
 def duplicate_takes_a_new_id(seed, *, count=12):
@@ -182,15 +194,15 @@ def duplicate_takes_a_new_id(seed, *, count=12):
 
     Within 15 s, the conflict must be reported, and one of the two nodes must take a new id.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
     clone = cluster.clone(4)
     cluster.start([clone.index])
     cluster.run(15.0)
     ids = {machine.identity.node_id for machine in cluster.running_machines()}
-    demand(len(ids) == count + 1, "two nodes have different ids", len(ids))
-    demand(cluster.conflicts, "the conflict is reported")
+    require(len(ids) == count + 1, "two nodes have different ids", len(ids))
+    require(cluster.conflicts, "the conflict is reported")
 
     # The cluster must then stay stable, without further conflicts or flapping.
     cluster.observed_changes.clear()
@@ -198,8 +210,8 @@ def duplicate_takes_a_new_id(seed, *, count=12):
     cluster.run(60.0)
     signs_of_flapping = {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
     flapping = [event for event in cluster.observed_changes if event.what in signs_of_flapping]
-    demand(not flapping and len(cluster.conflicts) == conflict_count, "the ids change only once", flapping[:3])
-    demand(meshed(cluster), "all nodes know each other", alive_counts(cluster))
+    require(not flapping and len(cluster.conflicts) == conflict_count, "the ids change only once", flapping[:3])
+    require(is_fully_connected(cluster), "all nodes know each other", alive_counts(cluster))
 
 
 def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_senders=False):
@@ -209,7 +221,7 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
     and every second packet announces invented members. Returns the amplification factor. This scenario comes from issue
     371 of HashiCorp's memberlist.
     """
-    cluster = rest(count, seed, record=bytes(440))
+    cluster = established_cluster(count, seed, record=bytes(440))
     cluster.run(5.0)
     # Give every node an update to spread, which could be piggybacked on its replies.
     for index in range(count):
@@ -218,11 +230,11 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
 
     def count_reflected_bytes(_machine, data, destination):
         nonlocal reflected_bytes
-        if destination == FOREIGN:
+        if destination == OUTSIDE_ADDRESS:
             reflected_bytes += len(data)
 
     cluster.tap = count_reflected_bytes
-    member = claim_of(cluster, 5)
+    member = own_status_of(cluster, 5)
     for number in range(packets):
         if unknown_senders:
             sender = SenderStatus(cluster.rng.randbytes(16), member.generation, 0)
@@ -231,12 +243,12 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
         if unknown_senders and number % 2:
             packet = _gossip_about_invented_members(sender, cluster.rng)
         else:
-            packet = _forged_ping(sender, claim_of(cluster, 1), number)
+            packet = _forged_ping(sender, own_status_of(cluster, 1), number)
         spoofed_bytes += len(packet)
-        cluster.inject_datagram(1, packet, FOREIGN)
+        cluster.inject_datagram(1, packet, OUTSIDE_ADDRESS)
         cluster.run(0.01)
     cluster.run(60.0)
-    demand(reflected_bytes <= spoofed_bytes, "memberlist#371 amplified", reflected_bytes, spoofed_bytes)
+    require(reflected_bytes <= spoofed_bytes, "memberlist#371 amplified", reflected_bytes, spoofed_bytes)
     return reflected_bytes / spoofed_bytes
 
 
@@ -248,16 +260,16 @@ def _forged_ping(sender, target, sequence_number):
 
 def _gossip_about_invented_members(sender, rng):
     """Returns a gossip packet that announces 15 members with random ids, all at an address outside the cluster."""
-    rows = [pack_row(MemberRow(MemberStatus(rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)]
+    rows = [pack_row(MemberRow(MemberStatus(rng.randbytes(16), 1, 0, Rank.ALIVE, OUTSIDE_ADDRESS))) for _ in range(15)]
     return FRAMES.wrap(wire.pack_message(wire.GOSSIP, sender, rows))
 
 
 def dead_stay_dead(seed, *, count=24):
     """Checks that no node shows a crashed node as alive again when gossip from before the crash arrives late."""
-    cluster = rest(count, seed, network=Network(reordered=0.3, max_reorder_delay=20.0))
+    cluster = established_cluster(count, seed, network=Network(reordered=0.3, max_reorder_delay=20.0))
     cluster.run(5.0)
     victim = 6
-    stale_alive = claim_of(cluster, victim)
+    stale_alive = own_status_of(cluster, victim)
     stale_suspect = stale_alive._replace(rank=Rank.SUSPECT, accusers=(bytes(8),))
     cluster.crash(victim)
     cluster.run(60.0)
@@ -269,9 +281,9 @@ def dead_stay_dead(seed, *, count=24):
     cluster.run(30.0)
     events = cluster.changes_of_kind(ChangeKind.JOINED, ChangeKind.REFUTED)
     revivals = [event for event in events if cluster.index_of(event.subject) == victim]
-    demand(not revivals, "P7 dead nodes stay dead", revivals[:3])
+    require(not revivals, "P7 dead nodes stay dead", revivals[:3])
     entries = {machine.node._core.table.get(stale_alive.node_id) for machine in cluster.running_machines()}
-    demand(all(entry is not None and entry.state is State.DEAD for entry in entries), "P7 tombstones are kept")
+    require(all(entry is not None and entry.state is State.DEAD for entry in entries), "P7 tombstones are kept")
 
 
 def limits_are_refused(seed, *, count=12):
@@ -279,9 +291,9 @@ def limits_are_refused(seed, *, count=12):
 
     A status has two version numbers: the generation counts a node's restarts, and the incarnation its refutations.
     """
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
-    target, forged_sender = claim_of(cluster, 4), 9
+    target, forged_sender = own_status_of(cluster, 4), 9
 
     # Every node must drop a status whose version is out of range, and must count it as malformed.
     invalid_versions = ((1 << 63, 0), ((1 << 64) - 1, 0), (target.generation, (1 << 32) - 1))
@@ -291,10 +303,10 @@ def limits_are_refused(seed, *, count=12):
             for receiver in range(count):
                 inject(cluster, receiver, forged_sender, status)
     cluster.run(30.0)
-    demand(not cluster.observed_changes, "refused", cluster.observed_changes[:3])
+    require(not cluster.observed_changes, "refused", cluster.observed_changes[:3])
     counters = [counter for machine in cluster.machines for counter in machine.node.counters.items()]
     malformed_count = sum(value for name, value in counters if name.startswith("malformed"))
-    demand(malformed_count >= 9 * count, "counted", malformed_count)
+    require(malformed_count >= 9 * count, "counted", malformed_count)
 
     # Report the target dead with the largest valid versions. The target must refute the reports or take a new id, so
     # that all nodes still show it alive.
@@ -302,20 +314,20 @@ def limits_are_refused(seed, *, count=12):
     inject(cluster, 3, forged_sender, target._replace(incarnation=(1 << 32) - 2, rank=Rank.DEAD))
     cluster.run(60.0)
     alive = alive_counts(cluster)
-    demand(alive == [count] * count, "alive everywhere", alive)
+    require(alive == [count] * count, "alive everywhere", alive)
 
 
 def paused_node_declares_nobody_dead(seed, *, count=12):
     """Checks that a node that resumes after a freeze does not act on a suspicion that was refuted during the freeze."""
-    cluster = rest(count, seed)
+    cluster = established_cluster(count, seed)
     cluster.run(5.0)
     suspect, frozen = 4, 7
     cluster.partitions.block([suspect], range(count))
     is_suspected = cluster.run_until(lambda: cluster.state_seen_by(frozen, suspect) is State.SUSPECT, 30.0, every=0.02)
-    demand(is_suspected, "the scenario causes a suspicion")
+    require(is_suspected, "the scenario causes a suspicion")
     cluster.freeze(frozen, 40.0)
     cluster.heal()
     cluster.run(60.0)
     deaths = [death for death in cluster.changes_of_kind(ChangeKind.FAILED) if death.observer == frozen]
     details = [(death.at, cluster.index_of(death.subject)) for death in deaths[:3]]
-    demand(not deaths, "P9 a paused node declares nobody dead", details)
+    require(not deaths, "P9 a paused node declares nobody dead", details)

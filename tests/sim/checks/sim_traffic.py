@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shoal.gossip.simulator.cluster import Network
-from sim_checks import demand, rest
+from sim_checks import established_cluster, require
 
 # Maximum bytes per second that a node may send during a fault. Gossip can send a full packet of 1228 bytes to 3 nodes,
 # 5 times a second. The factor 2 allows as much again for pings, acks and relayed pings.
@@ -72,15 +72,15 @@ def is_bounded(seed, *, fault, count=32):
     `fault(cluster)` injects the fault. Two minutes after the network is repaired, the mean traffic must be back near
     its idle level.
     """
-    cluster = rest(count, seed, record=bytes(440))
+    cluster = established_cluster(count, seed, record=bytes(440))
     cluster.seeds = [0, 1]
     cluster.run(5.0)
     fault(cluster)
     for _ in range(30):
         for octets, _, streams in traffic(cluster, 3.0):
-            demand(octets <= MAX_BYTES and streams <= MAX_BYTES, "P6 bytes in a fault", octets, streams)
+            require(octets <= MAX_BYTES and streams <= MAX_BYTES, "P6 bytes in a fault", octets, streams)
     cluster.heal()
     cluster.network = Network()
     cluster.run(120.0)
     octets = sum(octets for octets, _, _ in traffic(cluster, 20.0)) / len(cluster.running_machines())
-    demand(octets <= IDLE_BYTES + 30, "P6 bytes after a fault", octets)
+    require(octets <= IDLE_BYTES + 30, "P6 bytes after a fault", octets)

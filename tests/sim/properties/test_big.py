@@ -15,7 +15,7 @@ MAX_MIB = 8 * 1024
 
 @pytest.mark.big
 def test_10_crashes_among_10000_nodes_are_detected_by_all_without_false_positives():
-    cluster = checks.rest(10_000, 1)
+    cluster = checks.established_cluster(10_000, 1)
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
     cluster.run(5.0)
     crashed = cluster.rng.sample(range(10_000), 10)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from shoal.gossip.dissemination import direct_updates
 from shoal.gossip.simulator.cluster import Network
-from sim_checks import rest
+from sim_checks import established_cluster
 from sim_freshness import CLAIMS, BusyCluster
 from sim_traffic import IDLE_BYTES, MAX_BYTES_OF_LONG_QUEUE, traffic
 
@@ -32,7 +32,7 @@ def by_id(cluster):
 @pytest.mark.usefixtures("always_collected")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
-    collector, *others = by_id(rest(COUNT, 1))
+    collector, *others = by_id(established_cluster(COUNT, 1))
     busy = BusyCluster(COUNT, 1, rate=10, owners=others)
     busy.observers.remove(collector)
     FAULTS[fault](busy, collector)
@@ -59,7 +59,7 @@ def test_p20_updates_lost_to_packet_loss_are_repaired_and_traffic_returns_to_idl
 
 @pytest.mark.usefixtures("always_collected")
 def test_p20_simultaneous_updates_of_all_nodes_reach_each_member_about_once():
-    cluster, chance = rest(30, 1), Random(1)
+    cluster, chance = established_cluster(30, 1), Random(1)
     payloads = [chance.randbytes(900) for _ in range(30)]
     for owner, payload in enumerate(payloads):
         cluster.publish_directly(owner, payload)

@@ -27,7 +27,7 @@ def test_p2_each_of_n_members_is_probed_within_2n_minus_1_intervals(seed):
 @pytest.mark.parametrize("seed", range(2))
 def test_p2_a_crashed_node_among_n_is_probed_or_suspected_by_all_within_2n_minus_1_intervals(seed):
     count = 16
-    cluster = checks.rest(count, seed)
+    cluster = checks.established_cluster(count, seed)
     cluster.run(20.0)
     seen = probing.pings(cluster)
     cluster.crash(3)

@@ -60,7 +60,7 @@ def test_p19_traffic_stays_bounded_when_all_nodes_publish_updates_constantly(cou
 
 
 def test_p19_a_lost_last_update_is_repaired_and_the_traffic_returns_to_idle():
-    cluster = checks.rest(30, 1, record=bytes(440))
+    cluster = checks.established_cluster(30, 1, record=bytes(440))
     cluster.run(5)
     cluster.partitions.block([0], range(10, 20))
     cluster.publish_directly(0, b"last")
@@ -96,7 +96,7 @@ def test_p19_updates_of_a_busy_node_arrive_although_a_link_or_udp_is_blocked(fau
 
 
 def test_p19_constantly_changing_data_larger_than_a_packet_reaches_every_node():
-    cluster, chance = checks.rest(12, 1), Random(1)
+    cluster, chance = checks.established_cluster(12, 1), Random(1)
     for _ in range(25):
         cluster.publish_directly(0, last := chance.randbytes(3000))
         cluster.run(0.2)
@@ -107,7 +107,7 @@ def test_p19_constantly_changing_data_larger_than_a_packet_reaches_every_node():
 
 
 def test_p19_updates_made_during_a_partition_arrive_after_the_partition_heals():
-    cluster = checks.rest(12, 1)
+    cluster = checks.established_cluster(12, 1)
     cluster.partition(range(6), range(6, 12))
     cluster.run(60)
     cluster.publish_directly(0, b"left")
@@ -120,7 +120,7 @@ def test_p19_updates_made_during_a_partition_arrive_after_the_partition_heals():
 
 
 def test_p19_first_update_after_a_restart_supersedes_higher_versions_of_the_previous_run():
-    cluster = checks.rest(12, 1)
+    cluster = checks.established_cluster(12, 1)
     cluster.seeds = [1]
     for number in range(5):
         cluster.publish_directly(0, b"before %d" % number)

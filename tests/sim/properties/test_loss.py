@@ -37,7 +37,7 @@ def p5(monkeypatch, count, seconds, seed):
     monkeypatch.setattr(Prober, "_close_round", counted_close)
     monkeypatch.setattr(Prober, "_suspect_if_justified", counted_judge)
     settings = Settings.lan(tcp_fallback=False)
-    cluster = checks.rest(count, seed, settings=settings, network=Network(loss=0.1))
+    cluster = checks.established_cluster(count, seed, settings=settings, network=Network(loss=0.1))
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.run(seconds)
     assert not cluster.changes_of_kind(ChangeKind.FAILED)
@@ -68,7 +68,7 @@ def test_p5_packet_loss_gets_no_node_declared_dead_in_any_profile(profile):
 
 @pytest.mark.parametrize("count", [4, 32, 256])
 def test_p6_the_idle_traffic_of_a_node_does_not_depend_on_the_cluster_size(count):
-    cluster = checks.rest(count, 1)
+    cluster = checks.established_cluster(count, 1)
     cluster.run(5.0)
     rates = sim_traffic.traffic(cluster, 20.0)
     octets, packets, streams = (sum(rate[column] for rate in rates) / count for column in range(3))

@@ -45,7 +45,7 @@ def test_mass_failure_detection_adds_no_false_positives_compared_to_an_older_rel
 
 
 def test_an_update_crosses_an_idle_cluster_before_the_first_gossip_tick():
-    cluster = checks.rest(100, 0)
+    cluster = checks.established_cluster(100, 0)
     cluster.run(2.0)
     cluster.publish(7, b"news", SectionKind.SCHEDULE)
     cluster.run(cluster.settings.gossip_tick / 2)

@@ -59,7 +59,7 @@ def test_a_node_is_reachable_again_when_packets_pass(seed, count):
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable_and_not_dead(seed):
     """From some time on, a filter lets only answers in. It forgets at once to whom the node has sent packets."""
-    cluster = checks.rest(16, seed)
+    cluster = checks.established_cluster(16, seed)
     cluster.run(30.0)
     cluster.partitions.block(range(1, 16), [0], streams=True)
 
@@ -77,13 +77,13 @@ def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable
     [(2, 0.2, 600.0), pytest.param(32, 0.1, 300.0, marks=pytest.mark.big), (64, 0.2, 120.0)],
 )
 def test_packet_loss_gets_no_node_marked_unreachable(count, loss, seconds):
-    cluster = checks.rest(count, 4, network=Network(loss=loss))
+    cluster = checks.established_cluster(count, 4, network=Network(loss=loss))
     cluster.run(seconds)
     assert cluster.reachability == []
 
 
 def test_crashes_and_stalls_get_no_node_marked_unreachable():
-    cluster = checks.rest(50, 2)
+    cluster = checks.established_cluster(50, 2)
     cluster.run(30.0)
     for index in range(10, 50):
         cluster.crash(index)

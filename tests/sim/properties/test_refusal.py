@@ -54,7 +54,7 @@ def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
 
     Packet loss makes some probes fail.
     """
-    cluster = checks.rest(16, 3, network=Network(loss=0.1))
+    cluster = checks.established_cluster(16, 3, network=Network(loss=0.1))
     cluster.run(5.0)
     addresses = [machine.address for machine in cluster.machines]
 
@@ -78,6 +78,6 @@ def test_p15_packet_loss_with_the_refused_timeout_on_gets_no_node_declared_dead(
 
 @pytest.mark.big
 def test_p15_none_of_1000_nodes_is_declared_dead_in_10_minutes_at_10_percent_loss():
-    cluster = checks.rest(1000, 15, network=Network(loss=0.1))
+    cluster = checks.established_cluster(1000, 15, network=Network(loss=0.1))
     cluster.run(600.0)
     assert not cluster.changes_of_kind(ChangeKind.FAILED)

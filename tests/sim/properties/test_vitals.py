@@ -10,7 +10,7 @@ from sim_traffic import traffic
 
 def sampling(count, seed, **options):
     """Returns a settled cluster whose nodes sample their `cluster.loads` every second."""
-    cluster = checks.rest(count, seed, **options)
+    cluster = checks.established_cluster(count, seed, **options)
     cluster.loads = [0] * count
 
     def sample(machine):

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
-from shoal.agent.cluster.known_peers import MAX_FORMER, MAX_SEARCHED_PEERS
+from shoal.agent.cluster.known_peers import MAX_FORMER_ROWS, MAX_SEARCHED_PEERS
 from shoal.gossip.values.errors import FrameRefused
 from shoal.gossip.values.member import MemberStatus, Rank
 from shoal.gossip.wire.keyring import KeyRing
@@ -318,6 +318,6 @@ async def test_stored_peers_disk_writes_and_pings_stay_bounded_when_5000_machine
     desk.move("192.0.2.41")
     await desk.restart()
     await trio.sleep(2 * MINUTE)
-    assert len(desk.agent.parts.peers.rows) == MAX_FORMER
+    assert len(desk.agent.parts.peers.rows) == MAX_FORMER_ROWS
     assert len(desk.stored()) < 20_000
     assert len(await pinged(lab, 3 * MINUTE)) == 3 * MAX_SEARCHED_PEERS

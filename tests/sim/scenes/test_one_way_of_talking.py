@@ -76,7 +76,7 @@ def test_a_reinstalled_node_is_found_at_its_old_address(seed, streams):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_node_without_udp_stays_alive_and_exchanges_updates_over_tcp(seed, both):
     """Reported as serf#216, here for longer. The node gets no gossip, but must learn of deaths and labels by syncs."""
-    cluster = checks.rest(12, seed, record=b"record")
+    cluster = checks.established_cluster(12, seed, record=b"record")
     cluster.run(10.0)
     cluster.partitions.block(range(12), [4], streams=False)
     if both:

@@ -21,7 +21,7 @@ def test_consul_1212_alertmanager_1909_four_stalling_nodes_of_64_get_no_healthy_
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_serf_216_a_node_whose_udp_is_blocked_stays_alive_and_is_flagged_udp_broken(seed):
-    cluster = checks.rest(12, seed)
+    cluster = checks.established_cluster(12, seed)
     cluster.run(5.0)
     cluster.partitions.block(range(12), [4], streams=False)
     # Each other node finds out by its own probes: at most 2N - 1 periods until its next probe, and three periods.
@@ -46,14 +46,14 @@ def test_consul_733_a_quick_restart_at_a_new_address_is_reported_as_one_replacem
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=6))
 def test_antrea_4491_a_node_that_is_cut_off_for_60_s_is_declared_dead_and_rejoins(seed):
-    cluster = checks.rest(16, seed)
+    cluster = checks.established_cluster(16, seed)
     cluster.run(5.0)
     cluster.partition([i for i in range(16) if i != 9])
     cluster.run(60.0)
     assert cluster.state_seen_by(0, 9) is State.DEAD
     cluster.heal()
-    back = cluster.run_until(lambda: checks.meshed(cluster), 2 * cluster.settings.retry_interval)
-    assert back, checks.holes(cluster)
+    back = cluster.run_until(lambda: checks.is_fully_connected(cluster), 2 * cluster.settings.retry_interval)
+    assert back, checks.stale_member_pairs(cluster)
 
 
 def test_memberlist_222_foca_15_halves_merge_after_a_partition_of_10_minutes():
@@ -62,7 +62,7 @@ def test_memberlist_222_foca_15_halves_merge_after_a_partition_of_10_minutes():
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generation(seed):
-    cluster = checks.rest(12, seed)
+    cluster = checks.established_cluster(12, seed)
     cluster.run(5.0)
     before = cluster.machines[3].identity.generation
     cluster.set_wall_clock_error(3, -86400.0)
@@ -71,15 +71,15 @@ def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generat
     cluster.restart(3)
     cluster.run(10.0)
     assert cluster.machines[3].identity.generation > before
-    assert checks.meshed(cluster)
+    assert checks.is_fully_connected(cluster)
     assert len(cluster.first_seen_times(ChangeKind.REPLACED, 3)) == 11
 
 
 @pytest.mark.parametrize("order", [(0.0, 0.05), (0.05, 0.0)])
 def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
-    cluster = checks.rest(100, 1)
+    cluster = checks.established_cluster(100, 1)
     cluster.run(3.0)
-    sender = scenes.claim_of(cluster, 5)
+    sender = scenes.own_status_of(cluster, 5)
     left = sender._replace(rank=scenes.Rank.LEFT)
     cluster.call_later(order[0], cluster.leave, 5)
     cluster.call_later(order[1], scenes.inject, cluster, 50, 9, left)
@@ -92,7 +92,7 @@ def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
 @pytest.mark.parametrize("seed", range(1))
 def test_serf_78_a_node_that_is_isolated_for_an_hour_of_churn_keeps_bounded_state_and_rejoins(seed):
     settings = Settings.lan(probe_interval=5.0, probe_timeout=1.0, gossip_tick=1.0, sync_interval=60.0)
-    cluster = checks.rest(10, seed, settings=settings)
+    cluster = checks.established_cluster(10, seed, settings=settings)
     cluster.seeds = [0]
     cluster.run(30.0)
     before = churn.sizes(cluster.machines[7])
@@ -108,7 +108,7 @@ def test_serf_78_a_node_that_is_isolated_for_an_hour_of_churn_keeps_bounded_stat
     assert all(size <= max(2 * before.get(what, 0), 32) for what, size in after.items()), after
     assert cluster.machines[7].node.isolated
     cluster.heal()
-    assert cluster.run_until(lambda: checks.meshed(cluster), 120.0), checks.holes(cluster)
+    assert cluster.run_until(lambda: checks.is_fully_connected(cluster), 120.0), checks.stale_member_pairs(cluster)
 
 
 def test_consul_3706_a_leave_spreads_despite_10_percent_loss():
@@ -123,7 +123,7 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
     day = 86400.0
     # The slow timings make a simulation of days cheap. Rows are removed and forgotten as in every profile.
     settings = Settings.lan(probe_interval=60.0, probe_timeout=10.0, gossip_tick=10.0, sync_interval=900.0)
-    cluster = checks.rest(10, seed, settings=settings)
+    cluster = checks.established_cluster(10, seed, settings=settings)
     for index in range(10):
         cluster.set_clock_rate(index, 1.0 if index % 2 else fast)
     cluster.run(600.0)
@@ -143,7 +143,7 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
 
 @pytest.mark.parametrize("restarts", [500, pytest.param(10_000, marks=pytest.mark.big)])
 def test_foca_31_node_that_restarts_many_times_keeps_one_member_table_entry(restarts):
-    cluster = checks.rest(4, 1)
+    cluster = checks.established_cluster(4, 1)
     cluster.recorded_kinds = frozenset()
     for _ in range(restarts):
         cluster.crash(2)
@@ -152,19 +152,19 @@ def test_foca_31_node_that_restarts_many_times_keeps_one_member_table_entry(rest
         cluster.run(0.01)
     cluster.run(30.0)
     assert [len(m.node._core.table) for m in cluster.machines] == [4] * 4
-    assert checks.meshed(cluster)
+    assert checks.is_fully_connected(cluster)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 @pytest.mark.parametrize("stop", ["freeze", "suspend"])
 def test_akka_30335_a_node_that_was_frozen_for_30_s_refutes_and_suspects_nobody(seed, stop):
-    cluster = checks.rest(16, seed)
+    cluster = checks.established_cluster(16, seed)
     cluster.run(5.0)
     getattr(cluster, stop)(6, 30.0)
     cluster.run(30.0)
     cluster.observed_changes.clear()
     # A ping reaches the node within a period. Its packets contain the refutation, which spreads in one gossip tick.
-    assert cluster.run_until(lambda: checks.meshed(cluster), 2.0), checks.holes(cluster)
+    assert cluster.run_until(lambda: checks.is_fully_connected(cluster), 2.0), checks.stale_member_pairs(cluster)
     cluster.run(60.0)
     assert not [h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 6]
 

@@ -30,11 +30,13 @@ def recorded(cluster):
 
 def calm(cluster):
     """Returns True when all nodes are alive on all nodes, and there were only events of vitals."""
-    return not [h for h in cluster.observed_changes if h.what is not ChangeKind.VITALS] and checks.meshed(cluster)
+    return not [h for h in cluster.observed_changes if h.what is not ChangeKind.VITALS] and checks.is_fully_connected(
+        cluster
+    )
 
 
 def test_serf_336_a_frame_with_any_flipped_bit_is_refused_and_changes_no_table():
-    cluster = checks.rest(4, 1, record=bytes(40))
+    cluster = checks.established_cluster(4, 1, record=bytes(40))
     seen = recorded(cluster)
     cluster.run(1.5)
     cluster.publish(2, b"news", SectionKind.SCHEDULE)
@@ -67,13 +69,13 @@ def test_memberlist_358_values_at_the_end_of_their_range_are_refused(seed):
     "order", list(permutations([(1, Rank.ALIVE), (1, Rank.DEAD), (10, Rank.DEAD), (2, Rank.ALIVE)]))
 )
 def test_al8n_197_member_statuses_in_any_order_merge_to_the_same_status(order):
-    cluster = checks.rest(6, 1)
+    cluster = checks.established_cluster(6, 1)
     cluster.run(5.0)
     cluster.crash(4)
     low = min_suspicion_timeout(cluster.settings, 6)
     first = cluster.now
     for incarnation, rank in order:
-        claim = scenes.claim_of(cluster, 4)._replace(incarnation=incarnation, rank=rank)
+        claim = scenes.own_status_of(cluster, 4)._replace(incarnation=incarnation, rank=rank)
         scenes.inject(cluster, 1, 2, claim)
     entry = cluster.machines[1].node._core.table.get(cluster.machines[4].identity.node_id)
     assert (entry.status.incarnation, entry.status.rank) == (10, Rank.DEAD)
@@ -85,7 +87,7 @@ def test_al8n_197_member_statuses_in_any_order_merge_to_the_same_status(order):
 @pytest.mark.parametrize("step", [32, pytest.param(1, marks=pytest.mark.big)])
 def test_alertmanager_1340_a_section_of_any_size_up_to_the_limit_reaches_all_members(step):
     """`step` applies above the size of two packets, where all sections travel in the same way."""
-    cluster = checks.rest(3, 1)
+    cluster = checks.established_cluster(3, 1)
     cluster.run(2.0)
     for size in (*range(3072), *range(3072, MAX_SECTION_BYTES + 1, step)):
         cluster.publish(0, Random(size).randbytes(size), SectionKind.ENGINES)
@@ -105,7 +107,7 @@ def test_alertmanager_1340_a_section_of_any_size_up_to_the_limit_reaches_all_mem
 
 
 def test_mimir_6187_a_node_of_another_cluster_at_a_dead_members_address_is_refused():
-    cluster = checks.rest(6, 1)
+    cluster = checks.established_cluster(6, 1)
     cluster.run(5.0)
     cluster.crash(4)
     foreign = cluster.add(settings=Settings.lan(cluster="other"), address=cluster.machines[4].address)
@@ -152,7 +154,7 @@ def test_memberlist_371_a_spoofed_flood_is_not_amplified(seed, unknown_senders):
 
 
 def test_memberlist_236_http_and_random_bytes_on_the_port_are_only_counted_and_logged():
-    cluster = checks.rest(4, 1)
+    cluster = checks.established_cluster(4, 1)
     cluster.run(5.0)
     chance = Random(1)
     for number in range(3000):
@@ -177,7 +179,7 @@ def test_a_copied_state_directory_makes_one_of_the_two_nodes_take_a_new_id(seed)
 
 
 def test_alertmanager_1661_a_node_joins_once_its_seed_resolves_to_the_right_address():
-    cluster = checks.rest(4, 1)
+    cluster = checks.established_cluster(4, 1)
     late = cluster.add()
     responder = [([], 60.0), ([("10.77.7.7", 7931)], 30.0), ([cluster.machines[0].address], 60.0)]
     cluster.resolve = lambda machine: responder[0][0] if machine is late else []
@@ -190,7 +192,7 @@ def test_alertmanager_1661_a_node_joins_once_its_seed_resolves_to_the_right_addr
 
 
 def test_consul_529_ipv4_mapped_and_ipv6_seeds_give_each_member_one_row_and_one_address():
-    cluster = checks.rest(3, 1)
+    cluster = checks.established_cluster(3, 1)
     mapped = cluster.add(address=("10.0.0.200", 7931))
     six = cluster.add(address=("fd00::7", 7931))
     cluster.seeds = [0]
@@ -198,7 +200,7 @@ def test_consul_529_ipv4_mapped_and_ipv6_seeds_give_each_member_one_row_and_one_
     cluster.resolve = lambda _: written
     cluster.start([mapped.index, six.index])
     cluster.run(20.0)
-    assert checks.meshed(cluster)
+    assert checks.is_fully_connected(cluster)
     assert [len(m.node._core.table) for m in cluster.machines] == [5] * 5
     addresses = {m.address for machine in cluster.machines for m in machine.node.members()}
     assert addresses == {machine.address for machine in cluster.machines}
@@ -230,7 +232,7 @@ def test_memberlist_158_many_nodes_join_through_one_seed_whose_state_stays_bound
 
 
 def test_replayed_packets_change_nothing():
-    cluster = checks.rest(6, 1)
+    cluster = checks.established_cluster(6, 1)
     cluster.seeds = [0]
     seen = recorded(cluster)
     cluster.run(10.0)

@@ -39,16 +39,16 @@ CASES = [f"{name}:{at}" for name, at in itertools.product(("claim", "hold", "ren
 FORK = multiprocessing.get_context("fork")
 # The forked processes share these two values. The array flags each call that has not yet reached the step at which it
 # will be suspended. The integer is the number of seconds added to the clock of the agent that has the GPUs.
-is_before_step, skipped = FORK.RawArray("b", len(CASES)), FORK.RawValue("i", 0)
-current = contextvars.ContextVar("current", default="")
+is_before_step, clock_offset = FORK.RawArray("b", len(CASES)), FORK.RawValue("i", 0)
+current_case = contextvars.ContextVar("current", default="")
 
 
-async def step(name):
+async def suspend_at_step(name):
     """Suspends the current call forever if its test case is to be interrupted at the step `name`.
 
     Each case is suspended only once, so a later call with the same claim id runs normally.
     """
-    case = current.get()
+    case = current_case.get()
     if case.endswith(f":{name}") and is_before_step[CASES.index(case)]:
         is_before_step[CASES.index(case)] = False
         await trio.sleep_forever()
@@ -58,9 +58,9 @@ def between_steps(function, before, after=None):
     """Wraps an async function so that a call can be suspended at the steps named `before` and `after` it."""
 
     async def wrapped(*args, **named):
-        await step(before)
+        await suspend_at_step(before)
         result = await function(*args, **named)
-        await step(after)
+        await suspend_at_step(after)
         return result
 
     return wrapped
@@ -81,26 +81,26 @@ def run_forwarder(seed):
 
     async def ask(agent, node, name, arguments, caller):
         # Store the claim id in a context variable, from which the patched network functions learn where to hang.
-        current.set(arguments.get("claim_id", ""))
+        current_case.set(arguments.get("claim_id", ""))
         return await between_steps(original_ask, None, "before-answer")(agent, node, name, arguments, caller)
 
     async def send_in_halves(connection, payload):
-        frame = tcp._LENGTH.pack(len(payload)) + payload
+        frame = tcp._LENGTH_PREFIX.pack(len(payload)) + payload
         middle = len(frame) // 2
         await between_steps(connection.send_all, "before-send", "half-sent")(frame[:middle])
         await connection.send_all(frame[middle:])
 
     def take_idle(pool, route):
         # A call that must hang before it connects gets no pooled connection, so it has to open a new one.
-        return None if current.get().endswith(":before-connect") else original_take_idle(pool, route)
+        return None if current_case.get().endswith(":before-connect") else original_take_idle(pool, route)
 
     remote.RemoteCallSender.forward_call = ask
     tcp._send_frame = send_in_halves
     # Lengthen the timeout of forwarded calls, because each call hangs until all calls have reached their steps.
     remote.RESPONSE_TIMEOUT_SECONDS = 60
     ConnectionPool.take_idle = take_idle
-    tcp._connect = between_steps(tcp._connect, "before-connect")
-    tcp._wait_and_read = between_steps(tcp._wait_and_read, "before-reply")
+    tcp._open_tcp_connection = between_steps(tcp._open_tcp_connection, "before-connect")
+    tcp._read_when_readable = between_steps(tcp._read_when_readable, "before-reply")
     tcp._receive_frame = between_steps(tcp._receive_frame, None, "after-reply")
     run_agent(CONFIG, "--join", seed)
 
@@ -108,7 +108,7 @@ def run_forwarder(seed):
 def run_target():
     """Runs the agent that has the GPUs, with a clock that the main process can set forward."""
     unix = Clock.unix
-    Clock.unix = lambda clock: unix(clock) + skipped.value
+    Clock.unix = lambda clock: unix(clock) + clock_offset.value
     run_agent(TARGET_CONFIG)
 
 
@@ -224,7 +224,7 @@ def check_owners():
     the same fencing token. Otherwise the competing claim must be granted, and the retry denied.
     """
     held = fences()
-    skipped.value += TTL - 300
+    clock_offset.value += TTL - 300
     for gpu, case in enumerate(CASES):
         assert bool(claim(TARGET, f"rival-{gpu}", gpu)) == (case not in held), case
         assert claim(FORWARDER, case, gpu) == held.get(case), case
@@ -233,7 +233,7 @@ def check_owners():
 def check_nothing_leaked():
     """Lets all leases expire, and checks that one claim can then get every GPU, with a higher fencing token."""
     highest = max(fences().values())
-    skipped.value += 2 * TTL
+    clock_offset.value += 2 * TTL
     assert (claim(FORWARDER, "all", *range(len(CASES))) or 0) > highest, "a GPU leaked, or a fence was used again"
     call(FORWARDER, "release", node="two", claim_id="all")
     assert fences() == {}

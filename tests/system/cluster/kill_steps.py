@@ -33,7 +33,7 @@ TTL = 1000
 FORK = multiprocessing.get_context("fork")
 # The forked processes share these three integers: the number of steps that the call has passed, the number of the step
 # at which the agent must stop, and the seconds added to the agent's clock.
-steps, stop_at, skipped = (FORK.RawValue("i", 0) for _ in range(3))
+steps, stop_at, clock_offset = (FORK.RawValue("i", 0) for _ in range(3))
 stopped_at = FORK.RawArray("c", 200)
 
 
@@ -93,7 +93,7 @@ def run_agent():
         ChangeLog._write_line = with_step_before_each_line(ChangeLog._write_line)
     Outbox.send_or_buffer = between_steps(Outbox.send_or_buffer, "the answer")
     unix = Clock.unix
-    Clock.unix = lambda clock: unix(clock) + skipped.value
+    Clock.unix = lambda clock: unix(clock) + clock_offset.value
     sys.argv[1:] = ["run", "--config", CONFIG]
     cli.main()
 
@@ -180,7 +180,7 @@ def check_owners(is_answered):
         until(lambda: len(call("claims")["claims"]) == 1, "the end of the dead client's claim")
     # Set the agent's clock forward to 300 s before the lease of the client's claim expires.
     lease_seconds = 2 * TTL if is_answered and CALL == "renew" else TTL
-    skipped.value += lease_seconds - 300
+    clock_offset.value += lease_seconds - 300
     assert not claim("thief", 0), "the bystander's GPU was granted twice"
     rival = claim("rival", 1)
     if CALL == "release":
@@ -195,7 +195,7 @@ def check_nothing_leaked(earlier_fence):
 
     That claim's fencing token must be higher than `earlier_fence`, a token from before the kill.
     """
-    skipped.value += 2 * TTL
+    clock_offset.value += 2 * TTL
     assert (claim("all", 0, 1) or 0) > earlier_fence, "a GPU leaked, or a fence was used again"
     call("release", claim_id="all")
     assert call("claims")["claims"] == []

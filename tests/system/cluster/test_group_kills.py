@@ -38,7 +38,7 @@ remote.RemoteCallSender.forward_call = dying(remote.RemoteCallSender.forward_cal
 remote._check_and_run_remote_call = dying(
     remote._check_and_run_remote_call, lambda *args: (args[2]["call"], args[2]["args"])
 )
-ledger.HOLD_SECONDS = 4
+ledger.TENTATIVE_CLAIM_SECONDS = 4
 cli.main()
 """
 

@@ -201,7 +201,7 @@ class Machine:
         `role` is a part of shoal ("agent", "queue", "runner" or "keeper"), or a process name such as "ssh".
         """
         namespace, found = Path(f"/proc/{self._first.pid}/ns/pid").readlink(), []
-        for process in map(_process, psutil.pids()):
+        for process in map(_process_or_none, psutil.pids()):
             with contextlib.suppress(psutil.Error, OSError):
                 is_here = process and Path(f"/proc/{process.pid}/ns/pid").readlink() == namespace
                 if is_here and (_role(process) == role if role else process.uids().real in USERS.values()):
@@ -237,7 +237,7 @@ class Machine:
         return (self._own / "agent.log").read_text()
 
 
-def _process(pid):
+def _process_or_none(pid):
     with contextlib.suppress(psutil.NoSuchProcess):
         return psutil.Process(pid)
 

@@ -87,7 +87,7 @@ def join(kind, head):
         join(thespian_system(head))
 
 
-def keep(kind, head):
+def supervise_actors(kind, head):
     """Runs a supervisor that keeps two actors with one GPU each running, until this process is killed.
 
     `kind` is "ray" or "thespian", and `head` is the IP address of that system's head node.
@@ -110,7 +110,7 @@ def keep(kind, head):
         threading.Event().wait()
 
 
-def asking(kind, head):
+def make_request_function(kind, head):
     """Returns a function that sends one request to a given worker, and raises an exception unless the worker responds.
 
     `kind` is the type of the workers: http, llama, ray or thespian. `head` is the IP address of Ray's or Thespian's
@@ -147,7 +147,7 @@ def call(kind, head):
     After each request, the JSON file `counts` holds the successes and failures for each node, and under "lost" the
     number of requests that no worker answered. `kind` and `head` select the type of the workers and their head node.
     """
-    ask, counts = asking(kind, head), Counter()
+    ask, counts = make_request_function(kind, head), Counter()
     with Client() as shoal:
         for key in itertools.cycle(map(str, range(20))):
             if Path("stop").exists():
@@ -169,4 +169,4 @@ def call(kind, head):
 
 
 if __name__ == "__main__":
-    {"join": join, "supervise": keep, "call": call}[sys.argv[2]](sys.argv[1], sys.argv[3])
+    {"join": join, "supervise": supervise_actors, "call": call}[sys.argv[2]](sys.argv[1], sys.argv[3])

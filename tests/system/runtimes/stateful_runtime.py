@@ -63,7 +63,7 @@ class Counter:
 
 
 @contextlib.asynccontextmanager
-async def held(shoal, request):
+async def hold_claim(shoal, request):
     """Holds the claim for a new actor, and yields the claim and a function that publishes the actor as ready.
 
     The test has either made a claim already, which this process takes over with `request["secret"]`, or it lists the
@@ -90,13 +90,13 @@ async def held(shoal, request):
         yield claim, publish_as_ready
 
 
-async def live(shoal, request, has_claim):
+async def run_actor(shoal, request, has_claim):
     """Runs one actor: gets its claim, pretends to load, and serves until the claim is lost. Logs to the test's journal.
 
     Sets the event `has_claim` once the claim is held. `request["fate"]` can inject a fault at the end of loading:
     "killed" kills this whole process, and "failed" raises an error.
     """
-    async with held(shoal, request) as (claim, publish_as_ready):
+    async with hold_claim(shoal, request) as (claim, publish_as_ready):
         name = claim.claim_id
         # The actor has exclusive use of either a named resource ("writer") or this node's only GPU.
         resource = "writer" if claim.resources else f"GPU of {NODE}"
@@ -126,7 +126,7 @@ async def main():
     async def start_actor(request):
         """Starts an actor in a background task, and waits until the actor has its claim or the task has ended."""
         has_claim = asyncio.Event()
-        task = asyncio.create_task(live(shoal, request, has_claim))
+        task = asyncio.create_task(run_actor(shoal, request, has_claim))
         tasks.add(task)
         task.add_done_callback(lambda _: has_claim.set())
         await has_claim.wait()

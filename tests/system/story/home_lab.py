@@ -87,7 +87,7 @@ class HomeLab:
         (programs / "ollama").symlink_to("ollama.d/bin/ollama")
 
     def power_on(self, *names):
-        self._silence(set(self.names) - {*self.running, *names})
+        self._disconnect_only(set(self.names) - {*self.running, *names})
         _run_in_parallel(self._boot, names)
 
     def power_off(self, *names):
@@ -95,7 +95,7 @@ class HomeLab:
 
         Their network is cut before their processes are killed, so they send no TCP FIN or RST.
         """
-        self._silence(set(self.names) - set(self.running) | set(names))
+        self._disconnect_only(set(self.names) - set(self.running) | set(names))
         silent_at = time.time()
         for name in names:
             self.running.pop(name, None)
@@ -116,7 +116,7 @@ class HomeLab:
         machine = logins.booted(self._tree, disk, self._network.hosts[name], *options)
         self.running[name] = self._power[name].enter_context(machine)
 
-    def _silence(self, names):
+    def _disconnect_only(self, names):
         """Cuts exactly the named machines off from the network, and reconnects all other machines."""
         if names:
             self._network.cut(names, self.names)

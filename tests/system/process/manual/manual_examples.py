@@ -131,7 +131,7 @@ def _stop_when(condition, step):
     return replace(step, command=f"{step.command} &\n{wait_and_kill}")
 
 
-def steady(text, varies):
+def mask_varying_output(text, varies):
     """Returns command output with placeholders for the parts that differ between runs, such as ids and times.
 
     `varies` is a regular expression for further such parts, or an empty string.
@@ -148,8 +148,8 @@ def matches(step, printed):
 
     Parts that differ between runs, such as ids and times, are ignored. In the manual, `...` stands for any text.
     """
-    pattern = ".*".join(re.escape(part.strip()) for part in steady(step.shown, step.varies).split("..."))
-    return re.fullmatch(pattern, steady(printed, step.varies), re.DOTALL) is not None
+    pattern = ".*".join(re.escape(part.strip()) for part in mask_varying_output(step.shown, step.varies).split("..."))
+    return re.fullmatch(pattern, mask_varying_output(printed, step.varies), re.DOTALL) is not None
 
 
 def run_page(page, *, write, big):

@@ -210,13 +210,13 @@ class Hand:
 def test_log_lines_over_the_limit_are_suppressed_and_counted_per_event_type():
     clock = Hand()
     limit = RateLimitedLog(clock)
-    assert [limit.admit_line("node.failed") for _ in range(MAX_LINES_PER_WINDOW + 3)] == [
+    assert [limit.count_line_and_check_limit("node.failed") for _ in range(MAX_LINES_PER_WINDOW + 3)] == [
         True
     ] * MAX_LINES_PER_WINDOW + [False] * 3
-    assert limit.admit_line("node.joined")
+    assert limit.count_line_and_check_limit("node.joined")
     clock.now = WINDOW_SECONDS
     with capture_logs() as lines:
-        assert limit.admit_line("node.failed")
+        assert limit.count_line_and_check_limit("node.failed")
         limit.log_suppressed_counts()
     assert lines == [
         {"event": "log.suppressed", "log_level": "warning", "of": "node.failed", "lines": 3, "seconds": WINDOW_SECONDS}
@@ -229,7 +229,7 @@ async def test_count_of_suppressed_lines_is_logged_when_the_window_ends(autojump
         async with trio.open_nursery() as nursery:
             nursery.start_soon(limit.run)
             for _ in range(MAX_LINES_PER_WINDOW + 1):
-                limit.admit_line("node.joined")
+                limit.count_line_and_check_limit("node.joined")
             await trio.sleep(WINDOW_SECONDS + 1)
             nursery.cancel_scope.cancel()
     assert [(line["of"], line["lines"]) for line in lines] == [("node.joined", 1)]

@@ -7,10 +7,10 @@ import attrs
 import pytest
 import trio
 from shoal.agent.cluster.known_peers import (
-    FIRST_SAVE_SECONDS,
-    MAX_FORMER,
+    MAX_FORMER_ROWS,
+    MAX_SAVE_INTERVAL_SECONDS,
     MAX_SEARCHED_PEERS,
-    SAVE_SECONDS,
+    MIN_SAVE_DELAY_SECONDS,
     KnownPeer,
     PeerStore,
     load_peer_addresses,
@@ -76,16 +76,16 @@ class Run:
         return self.memory.rows.get(N3.node_id)
 
     def save(self):
-        self.memory._update_rows()
+        self.memory._refresh_peer_table()
         self.memory.writes.execute_blocking(self.memory._writer.plan_write)
 
     def forget(self, wanted):
         peer = self.memory.forget_absent_peer(wanted)
-        self.memory.writes.execute_blocking(self.memory.plan_write_after_forget)
+        self.memory.writes.execute_blocking(self.memory.plan_write_after_peer_removal)
         return peer
 
     def awaited(self):
-        return [*self.memory.absent_key_holders()], self.memory.missed_peers()
+        return [*self.memory.absent_peers_blocking_key_rotation()], self.memory.missing_peers()
 
 
 @pytest.fixture
@@ -178,12 +178,14 @@ async def test_peers_are_saved_soon_after_the_start_and_then_only_after_changes(
     state.save = lambda _name, value: saved.append((trio.current_time(), len(value[-1]["rows"])))
     run.meet(("10.0.0.2", 7931))
     nursery.start_soon(run.memory.run)
-    await trio.sleep(1.5 * FIRST_SAVE_SECONDS)
+    await trio.sleep(1.5 * MIN_SAVE_DELAY_SECONDS)
     run.meet(THREE)
-    await trio.sleep(5 * SAVE_SECONDS)
-    assert saved == [(FIRST_SAVE_SECONDS, 1), (3 * FIRST_SAVE_SECONDS, 2)], "most peers are found in the first seconds"
+    await trio.sleep(5 * MAX_SAVE_INTERVAL_SECONDS)
+    assert saved == [(MIN_SAVE_DELAY_SECONDS, 1), (3 * MIN_SAVE_DELAY_SECONDS, 2)], (
+        "most peers are found in the first seconds"
+    )
     run.meet(("10.0.0.4", 7931))
-    await trio.sleep(SAVE_SECONDS)
+    await trio.sleep(MAX_SAVE_INTERVAL_SECONDS)
     assert len(saved) == 3
 
 
@@ -191,7 +193,7 @@ async def test_peers_are_saved_soon_after_the_start_and_then_only_after_changes(
 @pytest.mark.parametrize("answers_after", [0, 3])
 async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nursery, autojump_clock, answers_after):
     nursery.start_soon(run.memory.run)
-    await trio.sleep(5 * SAVE_SECONDS + 10)
+    await trio.sleep(5 * MAX_SAVE_INTERVAL_SECONDS + 10)
 
     async def join(number):
         run.memory.on_member_change(Changed(bytes([number]), ChangeKind.JOINED), SimpleNamespace(is_transient=False))
@@ -201,7 +203,7 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
     for number in range(1, 10):
         nursery.start_soon(join, number)
         await trio.sleep(0.1)
-    await trio.sleep(answers_after + FIRST_SAVE_SECONDS)
+    await trio.sleep(answers_after + MIN_SAVE_DELAY_SECONDS)
     assert (state.write_counts.total(), len(load_peer_addresses(state))) == (1, 9)
 
 
@@ -252,7 +254,7 @@ async def test_only_a_change_to_a_stored_peer_triggers_an_early_save(
     await trio.sleep(130)
     run.meet(other := ("10.0.0.4", 7931))
     run.memory.on_member_change(Changed(bytes.fromhex(N3.node_id), what, section), member)
-    await trio.sleep(FIRST_SAVE_SECONDS + 0.1)
+    await trio.sleep(MIN_SAVE_DELAY_SECONDS + 0.1)
     assert (other in load_peer_addresses(state)) == is_soon
 
 
@@ -268,10 +270,10 @@ async def test_only_the_first_forget_of_a_burst_is_written_immediately(
     run.meet(*((f"10.0.1.{number}", 7931) for number in range(1, 6)))
     run.save()
     stored = []
-    for pause in (0, 1.5, 1.5, FIRST_SAVE_SECONDS):
+    for pause in (0, 1.5, 1.5, MIN_SAVE_DELAY_SECONDS):
         await trio.sleep(pause)
         run.memory.forget_member(run.members.pop().node_id)
-        await run.memory.writes.execute(run.memory.plan_write_after_forget)
+        await run.memory.writes.execute(run.memory.plan_write_after_peer_removal)
         stored.append(len(load_peer_addresses(state)))
     assert stored == [4, 4, 4, 1]
 
@@ -344,8 +346,8 @@ async def test_dead_peer_stays_a_member_for_a_day_and_is_reported_missing_for_a_
         return (
             row.is_member,
             row.state,
-            bool(run.memory.missed_peers()),
-            bool(run.memory.absent_key_holders()),
+            bool(run.memory.missing_peers()),
+            bool(run.memory.absent_peers_blocking_key_rotation()),
             load_peer_addresses(state),
         )
 
@@ -381,7 +383,7 @@ async def test_seeds_for_the_next_start_are_the_live_peers_and_the_most_recently
 
 async def test_only_the_most_recent_expired_peers_stay_stored(state, run, days):
     state.save = lambda *_: None
-    dead = let_die_one_by_one(run, days, MAX_FORMER + 2)
+    dead = let_die_one_by_one(run, days, MAX_FORMER_ROWS + 2)
     run.members.clear()
     run.save()
     assert len(run.memory.rows) == len(dead)
@@ -473,7 +475,7 @@ async def test_forget_issued_on_another_node_is_written_to_disk_within_seconds(s
     nursery.start_soon(later.memory.run)
     await trio.sleep(130)
     later.bury_n3(State.LEFT, DAY, is_forgotten=True)
-    await trio.sleep(3 * FIRST_SAVE_SECONDS + 0.1)
+    await trio.sleep(3 * MIN_SAVE_DELAY_SECONDS + 0.1)
     assert state.load("peers") == []
 
 
@@ -521,7 +523,7 @@ async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
     state.save("peers", [*addresses, {address: [N3.node_id, "n3"] for address in addresses}])
     Run(state).save()
     assert [row.address for row in Run(state).memory.absent_peers().values()] == addresses
-    assert Run(state).memory.missed_peers() == (MISSED,)
+    assert Run(state).memory.missing_peers() == (MISSED,)
     assert Run(state, N3).memory.absent_peers() == {}
 
 

@@ -175,9 +175,9 @@ def test_resume_token_older_than_the_backlog_forces_a_resync():
 def test_event_backlog_is_kept_only_after_the_first_watch():
     subscriptions = Subscriptions("boot")
     with subscriptions.subscribe():
-        assert subscriptions.needs_events
-    assert not subscriptions.needs_events
+        assert subscriptions.must_publish_events
+    assert not subscriptions.must_publish_events
     with watch(subscriptions):
         pass
-    assert subscriptions.needs_events
+    assert subscriptions.must_publish_events
     assert Subscriptions().resume_token != Subscriptions().resume_token

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.config.config import Config
-from shoal.agent.config.node_name import is_valid_name, name_of_host
+from shoal.agent.config.node_name import is_valid_node_or_cluster_name, name_of_host
 from shoal.agent.errors import BadConfiguration
 
 ID = "5a606e49" + "0" * 24
@@ -27,11 +27,11 @@ ID = "5a606e49" + "0" * 24
 )
 def test_a_host_name_gives_a_legal_name(host, name):
     assert name_of_host(host, ID) == name
-    assert is_valid_name(name)
+    assert is_valid_node_or_cluster_name(name)
 
 
 @pytest.mark.parametrize("name", ["-o", "a b", "a\nb", "`id`", "\x1b[2J", "a" * 254, "0" * 32, "\udce9"])
 def test_a_configured_name_that_breaks_the_rule_is_refused(name):
-    assert not is_valid_name(name)
+    assert not is_valid_node_or_cluster_name(name)
     with pytest.raises(BadConfiguration, match=r"node\.name: expected a name"):
         Config.of({"node": {"name": name}})

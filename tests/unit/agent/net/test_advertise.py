@@ -4,7 +4,7 @@ import pytest
 from shoal.agent.config.own_address import OwnAddress
 from shoal.agent.errors import BadConfiguration, NoRoute
 from shoal.agent.net import advertise
-from shoal.agent.net.advertise import address_can_change, choose_advertised_address, routable_local_addresses
+from shoal.agent.net.advertise import can_own_address_change, choose_advertised_address, routable_local_addresses
 from shoal.agent.net.interfaces import LocalAddress
 
 
@@ -112,7 +112,7 @@ def test_with_a_seed_on_loopback_the_loopback_address_is_advertised():
     ],
 )
 def test_an_advertised_address_can_change_only_if_a_rule_or_a_route_chose_it(configured, bound, found):
-    assert address_can_change(configured, bound) is found
+    assert can_own_address_change(configured, bound) is found
 
 
 def test_the_advertised_address_comes_with_the_reason_for_its_choice(routes, monkeypatch):

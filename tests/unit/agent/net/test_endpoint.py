@@ -60,10 +60,10 @@ async def test_gossip_is_bound_again_when_the_rule_names_another_address(nursery
     watch = AddressWatcher(GossipConfig(bind=parse_bind_setting("eth0")), driver, found())
     nursery.start_soon(watch.run)
     await trio.sleep(1.5 * CHECK_SECONDS)
-    assert (driver.moves, watch.choice_reason) == ([], "one")
+    assert (driver.moves, watch.address_choice_reason) == ([], "one")
     now[0] = ChosenHost("10.0.0.8", "two")
     await trio.sleep(2 * CHECK_SECONDS)
-    assert (driver.moves, watch.choice_reason) == ([("10.0.0.8", 7931)], "two")
+    assert (driver.moves, watch.address_choice_reason) == ([("10.0.0.8", 7931)], "two")
 
 
 async def test_a_fixed_address_is_not_watched(autojump_clock):
@@ -135,7 +135,7 @@ async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
     assert "no route shows" in watch.no_address_reason
     await watch.wait_until_bound()
     assert 60 <= trio.current_time() <= 60 + RETRY_SECONDS
-    assert (watch.no_address_reason, watch.choice_reason) == ("", "by DHCP")
+    assert (watch.no_address_reason, watch.address_choice_reason) == ("", "by DHCP")
     assert (driver.bound_address, driver.moves) == (("10.0.0.7", 7931), [("10.0.0.7", 7931)])
 
 

@@ -90,7 +90,7 @@ def test_interfaces_are_classified_as_vpn_or_cable_by_hardware_type_and_driver(t
     (tmp_path / "ztabc" / "tun_flags").write_text("0x1002\n")
     names = (*kinds, "gone0")
     monkeypatch.setattr(links, "interface_hardware_type", kinds.get)
-    monkeypatch.setattr(links, "_INTERFACES", tmp_path)
+    monkeypatch.setattr(links, "_SYSFS_INTERFACES", tmp_path)
     own = [interfaces.LocalAddress(host=f"10.0.0.{place}", interface=name) for place, name in enumerate(names)]
     monkeypatch.setattr(links, "local_addresses", lambda: own)
     assert vpn_and_thunderbolt_addresses() == {

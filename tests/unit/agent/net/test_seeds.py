@@ -3,7 +3,7 @@ import socket
 import pytest
 import trio
 from shoal.agent.config.seed_sources import FileSeed
-from shoal.agent.net.seeds import LOOKUP_SECONDS, resolve_seeds
+from shoal.agent.net.seeds import LOOKUP_TIMEOUT_SECONDS, resolve_seeds
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -74,7 +74,7 @@ async def test_a_resolver_that_hangs_delays_the_others_only_briefly(resolver, au
     assert found == [("10.0.0.9", 7931)]
     assert set(failures) == {"hangs.example:7931", "hangs-too.example:7931"}
     assert "did not answer within 5 s" in failures["hangs.example:7931"]
-    assert trio.current_time() - started == LOOKUP_SECONDS
+    assert trio.current_time() - started == LOOKUP_TIMEOUT_SECONDS
 
 
 async def test_seed_host_name_is_resolved_again_on_every_attempt(resolver):
@@ -93,7 +93,9 @@ async def test_an_empty_list_of_seeds_resolves_to_no_addresses_and_no_failures()
 
 
 async def test_a_lookup_that_hangs_does_not_lose_the_other_lines_of_a_seed_file(resolver, tmp_path, monkeypatch):
-    monkeypatch.setattr("shoal.agent.net.seeds.LOOKUP_SECONDS", 1.0)  # real time, because a thread reads the file
+    monkeypatch.setattr(
+        "shoal.agent.net.seeds.LOOKUP_TIMEOUT_SECONDS", 1.0
+    )  # real time, because a thread reads the file
     resolver()
     (tmp_path / "seeds").write_text("hangs.example\n10.0.0.9\n")
     found, failures = await resolve_seeds([FileSeed(str(tmp_path / "seeds"))])

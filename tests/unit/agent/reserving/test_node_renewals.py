@@ -76,7 +76,7 @@ async def test_claims_with_different_ttls_are_renewed_in_batches_and_on_time(hol
 
 
 async def test_slow_node_causes_no_lost_leases_or_overload_pause_with_512_short_leases(holder, autojump_clock):
-    holder.delay, owners = 0.4, holder.coordinator.owners
+    holder.delay, owners = 0.4, holder.coordinator.node_client
     for number in range(512):
         holder.keep(f"c{number}", 5)
     await trio.sleep(20)
@@ -88,7 +88,7 @@ async def test_slow_node_causes_no_lost_leases_or_overload_pause_with_512_short_
 async def test_node_on_an_old_release_gets_unbatched_renewals_and_only_that_node_is_throttled(
     holder, autojump_clock, version
 ):
-    holder.box.version, holder.delay, owners = version, 0.4, holder.coordinator.owners
+    holder.box.version, holder.delay, owners = version, 0.4, holder.coordinator.node_client
     for number in range(40):
         holder.keep(f"c{number}")
     await trio.sleep(25)

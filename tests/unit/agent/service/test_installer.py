@@ -145,7 +145,7 @@ def test_systemd_commands_are_skipped_for_an_alternate_root_or_a_dry_run(monkeyp
         ran.append(command[0])
         return subprocess.CompletedProcess(command, 0 if len(ran) < 3 else 1, "", "no such thing")
 
-    monkeypatch.setattr(installing, "_BOOTED", tmp_path)
+    monkeypatch.setattr(installing, "_SYSTEMD_RUNTIME_DIRECTORY", tmp_path)
     monkeypatch.setattr(installing.subprocess, "run", run)
     Installer(lines.append, tmp_path).install([])
     Installer(lines.append, dry_run=True).install([])
@@ -157,7 +157,7 @@ def test_systemd_commands_are_skipped_for_an_alternate_root_or_a_dry_run(monkeyp
 
 @pytest.mark.parametrize("exists", [True, False])
 def test_the_user_joins_the_group_kvm_only_where_it_exists(monkeypatch, tmp_path, lines, exists):
-    monkeypatch.setattr(installing, "_BOOTED", tmp_path)
+    monkeypatch.setattr(installing, "_SYSTEMD_RUNTIME_DIRECTORY", tmp_path)
     monkeypatch.setattr(installing.grp, "getgrnam", ({"kvm": None} if exists else {}).__getitem__)
     Installer(lines.append, dry_run=True).install([])
     assert ("ran        systemd-sysusers --inline 'm shoal kvm'" in lines) is exists

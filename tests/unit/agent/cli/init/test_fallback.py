@@ -59,7 +59,7 @@ def laptop(tmp_path, monkeypatch):
 
 def test_fallback_network_is_used_only_while_the_pinned_address_is_missing(laptop):
     laptop.init()
-    assert advertise.address_can_change(None, laptop.bind())
+    assert advertise.can_own_address_change(None, laptop.bind())
     assert laptop.host_with(WIFI) == "192.168.1.31"
     assert advertise.suggest_bind_setting(laptop.bind(), []) is None
     assert laptop.host_with(WIFI, DOCK) == laptop.host_with("wlan0 10.9.0.5/24") == "192.168.1.30"

@@ -168,7 +168,7 @@ class Disk:
 def disk(state, monkeypatch):
     disk = Disk(state.save)
     monkeypatch.setattr(state, "save", disk.write)
-    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._MAX_CHECK_INTERVAL_SECONDS", 0.01)
     return disk
 
 

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
-from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim import TENTATIVE_CLAIM_SECONDS, Claim, ClaimConflict, ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.ledger import ClaimLedger
 from shoal.agent.node.gpus import GpuDevice, expand_gpu_groups
 from shoal.capabilities import NodeCapabilities, parse_requirement
@@ -154,7 +154,7 @@ def test_reused_claim_id_returns_the_same_claim_or_conflicts_if_the_request_diff
 
 def test_provisional_hold_gets_its_full_ttl_only_at_the_first_renewal(ledger):
     held = ledger.grant(asked("a", hold=True, ttl=600.0), (), 0.0)
-    assert (held.is_held, held.expires_at) == (True, HOLD_SECONDS)
+    assert (held.is_held, held.expires_at) == (True, TENTATIVE_CLAIM_SECONDS)
     lease = ledger.renew("a", None, 5.0)
     assert (lease.is_held, lease.expires_at, lease.fence) == (False, 605.0, held.fence)
     assert ledger.renew("a", 30.0, 10.0).expires_at == 40.0

@@ -9,7 +9,12 @@ from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.claims.permanent_workers import SHUTDOWN_SECONDS
 from shoal.agent.node.claims.queue_messages import WaitGroupSummary
-from shoal.agent.node.claims.services import BOOT_KEEP_SECONDS, FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
+from shoal.agent.node.claims.services import (
+    BOOT_KEEP_SECONDS,
+    EARLY_FAILURE_SECONDS,
+    FORGET_FAILURE_SECONDS,
+    KEEP_SECONDS,
+)
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
 from shoal.agent.node.runtimes import RuntimeRegistry
@@ -153,7 +158,7 @@ async def test_gpu_stays_reserved_for_the_service_through_rolled_back_updates(bo
     assert box.kept, "the first crash of the earlier command is no loop"
 
 
-@pytest.mark.parametrize(("life", "times"), [(20, 2), (YOUNG_SECONDS, 5)])
+@pytest.mark.parametrize(("life", "times"), [(20, 2), (EARLY_FAILURE_SECONDS, 5)])
 async def test_gpu_is_reserved_after_infrequent_crashes_but_not_in_a_crash_loop(box, life, times):
     for crash in range(5):
         worker = await box.serve()
@@ -197,7 +202,7 @@ async def test_gpu_on_which_a_service_failed_is_temporarily_chosen_last_for_that
         tried += failed.gpus
     assert tried == [0, 1, 2, 0]
     await box.end(other := await box.start(worker="embed"))
-    assert other.gpus == (await box.after(FORGET_SECONDS).start()).gpus == (0,)
+    assert other.gpus == (await box.after(FORGET_FAILURE_SECONDS).start()).gpus == (0,)
 
 
 @pytest.mark.parametrize(

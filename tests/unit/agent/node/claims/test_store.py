@@ -80,7 +80,7 @@ async def test_a_repeated_release_is_known_after_a_restart(start):
 
 async def test_full_ledger_snapshot_is_written_periodically_and_on_close(start, state, log, nursery, monkeypatch):
     """Release 0.1 reads only that file."""
-    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._MAX_CHECK_INTERVAL_SECONDS", 0.01)
     await grant(claims := start(), *"ab")
     assert in_file(state) == "a"
     claims.close()
@@ -228,11 +228,11 @@ async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatc
 
 
 async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypatch):
-    monkeypatch.setattr(store, "_WHOLE_SECONDS", 100)
+    monkeypatch.setattr(store, "_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM", 100)
     await grant(claims := start(), *"ab")
     await claims._store.rewrite_if_due()
     assert in_file(state) == "a"
-    monkeypatch.setattr(store, "_WHOLE_SECONDS", 0)
+    monkeypatch.setattr(store, "_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM", 0)
     await claims._store.rewrite_if_due()
     assert in_file(state) == "ab"
 
