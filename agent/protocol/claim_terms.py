@@ -125,8 +125,8 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,
     ),
-    # If two on-demand workers both set this flag, one evicts the other, instead of running its model in too little GPU
-    # memory (see `placement/models/waking`).
+    # Lets this on-demand worker evict another on-demand worker that also has this flag, if sharing the GPU would make
+    # the model run much worse (see `placement/models/waking`).
     ClaimOption("takes_turns", flag, default=False, since="0.9.0", calls=_HANDOVER_CALLS, is_internal=True),
     # Requests a GPU that no other on-demand worker uses. It is set for a model whose memory estimate has proven too
     # low.

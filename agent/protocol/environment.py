@@ -53,7 +53,7 @@ def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
     # Drop OMP_NUM_THREADS if it is empty or was set by an enclosing claim. Keep a value that the user chose.
     if kept.get(_THREADS_VARIABLE) in ("", inherited.get(_CLAIMED_THREADS_VARIABLE)):
         kept.pop(_THREADS_VARIABLE, None)
-    # An empty device list means that an enclosing claim has disabled Vulkan, so drop its setting for ollama too.
+    # Drop OLLAMA_VULKAN if an enclosing claim has disabled Vulkan, which shows as an empty list of Vulkan devices.
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":
         kept.pop("OLLAMA_VULKAN", None)
         kept.pop(f"{_APPTAINER_PREFIX}OLLAMA_VULKAN", None)
@@ -63,7 +63,7 @@ def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
 def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment variables to set for a claim: its GPU selection and its number of threads.
 
-    The second argument is the inherited environment, already cleared of the variables of any enclosing claim. An
+    `base_environment` is the inherited environment, already cleared of the variables of any enclosing claim. An
     OMP_NUM_THREADS in that environment takes precedence over the claim's value.
     """
     assigned = {name: value for name, value in claim["env"].items() if name in ALLOWED_CLAIM_VARIABLES}
@@ -79,9 +79,9 @@ def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[st
 def _select_cuda_gpus_by_number(claim: Mapping[str, Any]) -> dict[str, str]:
     """Returns the variables that select the claim's NVIDIA GPUs by number, or {} if the claim has no `cuda_numbers`.
 
-    Numbers are preferred because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The granting node sends numbers
-    only if it is sure of them. They are not part of the claim's `env`, because shoal 0.2.0 would pass them on without
-    the CUDA_DEVICE_ORDER on which they depend.
+    Numbers are preferred because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The node that granted the claim
+    sends the numbers only if it is sure of them. The numbers are not part of the claim's `env`, because shoal 0.2.0
+    would set them without the CUDA_DEVICE_ORDER on which they depend.
     """
     numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
     return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if numbers else {}

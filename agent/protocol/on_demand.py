@@ -46,7 +46,7 @@ class Phase(enum.StrEnum):
     """The lifecycle phase of an on-demand service, as reported by its active supervisor."""
 
     ASLEEP = "asleep"
-    """The service has no worker. A request that arrives at a proxy will start one."""
+    """The service has no worker. The supervisor starts a worker when a proxy reports a waiting request."""
     WAKING = "waking"
     """The service's worker is starting or loading, or is waiting only for other on-demand workers to stop."""
     BLOCKED = "blocked"
@@ -112,7 +112,7 @@ def build_demand_report_labels(user: str, *, is_held: bool) -> dict[str, str | b
 def has_reported_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
     """Returns True if a proxy reports a waiting or running request for the service of `user`.
 
-    The first argument must contain only the proxies' reports about one service name.
+    `proxy_reports` must contain only reports about one service name.
     """
     return any(report.labels.get(_FOR_USER) == user for report in proxy_reports)
 
@@ -120,6 +120,6 @@ def has_reported_requests(proxy_reports: Iterable[_HasLabels], user: str) -> boo
 def has_waiting_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
     """Returns True if a proxy reports a request that is waiting for a worker of the service of `user`.
 
-    The first argument must contain only the proxies' reports about one service name.
+    `proxy_reports` must contain only reports about one service name.
     """
     return has_reported_requests((report for report in proxy_reports if report.labels.get(_IS_HELD) is True), user)

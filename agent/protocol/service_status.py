@@ -237,11 +237,7 @@ def _match_reports_to_ready_workers(
     """Yields (worker, report) for each report from a proxy whose label `label` names one of the ready workers."""
     if not proxy_reports:
         return
-    ready = {
-        (candidate.name, f"{candidate.node_id}/{candidate.instance}"): candidate
-        for candidate in workers
-        if candidate.state == "ready"
-    }
+    ready = {(each.name, f"{each.node_id}/{each.instance}"): each for each in workers if each.state == "ready"}
     for report in proxy_reports:
         if worker := ready.get((report.name, get_text_label(report.labels, label))):
             yield worker, report
@@ -259,12 +255,8 @@ def _find_workers_avoided_by_proxies(
 
 def _describe_unresponsive_workers(workers: Sequence[Worker], proxy_reports: Sequence[Worker]) -> str | None:
     """Returns a message naming the workers whose clients give up before any output, or None if proxies report none."""
-    silent = sorted(
-        {
-            f"{worker.handle} on {worker.node}"
-            for worker, _ in _match_reports_to_ready_workers(workers, proxy_reports, SILENT_WORKER)
-        }
-    )
+    reported = _match_reports_to_ready_workers(workers, proxy_reports, SILENT_WORKER)
+    silent = sorted({f"{worker.handle} on {worker.node}" for worker, _ in reported})
     if not silent:
         return None
     if len(silent) == 1:
@@ -296,11 +288,11 @@ def _build_service_status(
         slow=_describe_unresponsive_workers(workers, proxy_reports),
     )
 
-    # If all supervisors are lost, use what the lost supervisors last published.
+    # If the nodes of all supervisors are suspect or gone, use the labels that those supervisors last published.
     active = choose_active_supervisor(live_supervisors or supervisors)
     if active is None:
         was_supervised = any(REVISION in worker.labels for worker in workers)
-        # Report a slow start as the failure, because no supervisor is there to time it out.
+        # Report a worker's slow start as the service's failure, because there is no supervisor to time the start out.
         return status._replace(
             is_supervised=was_supervised,
             failure=describe_why_not_ready(workers) or describe_slow_start(workers) or None,
@@ -324,7 +316,11 @@ def _build_service_status(
 def _add_live_supervisor_state(
     status: ServiceStatus, active: Worker, live_supervisors: Sequence[Worker], workers: Sequence[Worker]
 ) -> ServiceStatus:
-    """Returns `status` plus the fields that need a running supervisor: on-demand phase, update progress and spread."""
+    """Returns a copy of `status` with the fields that only a running supervisor can provide.
+
+    These are the phase of an on-demand service, the progress of a rolling update, and any warning that the workers are
+    spread unevenly over the nodes.
+    """
     labels = active.labels
     on_demand_state = read_on_demand_state(live_supervisors)
     if on_demand_state is not None:
@@ -373,8 +369,8 @@ def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mappin
 
 def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:
     """Returns a message about the actors among the workers that fail their health check, or None if there are none."""
-    # Leave out servers that run as jobs, whose logs say more than this message could. They are recognised by the label
-    # `EDITION`, which the job's keeper process publishes together with `HEALTH`.
+    # Leave out servers that run as jobs, because their logs say more than this message could. Such a server has the
+    # label `EDITION`, which the process that monitors the job (its keeper) publishes together with `HEALTH`.
     actors = [
         worker
         for worker in workers
@@ -396,12 +392,14 @@ def _describe_cpu_fallback(workers: Sequence[Worker], supervisors: Sequence[Work
     """Returns a message that says where and why workers run their model on the CPU, or None if no worker does."""
     if not (on_cpu := [worker for worker in workers if ON_CPU in worker.labels]):
         return None
-    nodes, acting = sorted({worker.node for worker in on_cpu}), choose_active_supervisor(supervisors)
+    nodes = sorted({worker.node for worker in on_cpu})
+    active = choose_active_supervisor(supervisors)
     partly = "partly " if all(worker.labels[ON_CPU] == "offload" for worker in on_cpu) else ""
+    # Prefer the reason that the active supervisor publishes, and otherwise guess.
     guess = "no GPU had room for it at its start"
-    if acting and FAILURE in acting.labels:
+    if active and FAILURE in active.labels:
         guess += ", or it failed on those that had"
-    why = (acting and get_text_label(acting.labels, WHY_ON_CPU)) or guess
+    why = (active and get_text_label(active.labels, WHY_ON_CPU)) or guess
     return f"the model runs {partly}on the CPU of {join_truncated(nodes[:3], len(nodes))}: {why}"
 
 

@@ -24,9 +24,11 @@ if TYPE_CHECKING:
 CHECK_SECONDS = 2.0
 # A worker stops counting as ready after this many seconds without a response to its health check.
 UNREADY_SECONDS = 10.0
-# By default, a worker is due to be stopped after this many seconds without a response to its health check.
+# By default, a worker that was once ready is due to be stopped after this many seconds without a response to its health
+# check.
 SILENT_SECONDS = 120.0
-# By default, a worker is due to be stopped after its health checks have been refused or failed for this many seconds.
+# By default, a worker that was once ready is due to be stopped after its health checks have been refused or failed for
+# this many seconds.
 FAILING_SECONDS = 30.0
 # A worker stops counting as ready after this many consecutive failed health checks. A single error is tolerated,
 # because it would reroute all requests that are pinned to the worker by key.
@@ -44,7 +46,8 @@ class WorkerHealth:
         self.has_served: bool = False
         self._silent_limit_s = limit_s or SILENT_SECONDS
         self._failing_limit_s = limit_s or FAILING_SECONDS
-        # These two timestamps are infinite while no check awaits a response, and while checks do not fail.
+        # Each of the next two timestamps is infinite while it does not apply: if no health check awaits a response, or
+        # if the checks are not failing.
         self._oldest_open_check_at = math.inf
         self._failing_since = math.inf
         self._consecutive_failures = 0
@@ -101,9 +104,10 @@ class WorkerHealth:
         return ""
 
     def build_health_labels(self, now: float) -> dict[str, str | bool]:
-        """Returns the health labels for the worker's entry in the state `starting`.
+        """Returns the labels that describe the worker's health to the cluster.
 
-        That entry is what the cluster sees whenever the worker is not ready.
+        The labels are published with the state `starting`, which is the state that the cluster sees whenever the worker
+        is not ready.
         """
         if not self.has_served:
             return {}
@@ -133,4 +137,4 @@ def must_leave_stop_to_supervisor(
     ]
     if any(worker.state in ("ready", "draining") for worker in others):
         return False
-    return any(worker.user == unhealthy_worker.user and REVISION in worker.labels for worker in supervisors)
+    return any(supervisor.user == unhealthy_worker.user and REVISION in supervisor.labels for supervisor in supervisors)

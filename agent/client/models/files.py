@@ -55,7 +55,7 @@ def figures_of(model_path: str) -> ModelFigures:
     if path.suffix.lower() == ".json":
         return _read_hugging_face_figures(folder, _model_name_from_folder(path.parent), path.name)
     if is_weights_file(path.name) and not _is_gguf(folder, path.name):
-        # Call this only for its error: it raises ValueError if the weights file is damaged.
+        # Raise ValueError if the weights file is damaged. The return value is not needed here.
         verify_weights_file(folder, path.name)
         return _build_figures_map(path.stem, ModelShape(), weights_mb=_bytes_to_mib_rounded_up(path.stat().st_size))
     return _read_gguf_figures(folder, path.name)
@@ -77,9 +77,8 @@ def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Mod
     matching = [(parent, file_name) for parent, file_name in gguf_models if pattern.search(file_name)]
     if matching or (len(gguf_models) == 1 and not quantisation):
         parent, file_name = min(matching or gguf_models, key=lambda model: len(model[1]))
-        return _read_gguf_figures(parent, file_name) | {
-            "name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))
-        }
+        figures = _read_gguf_figures(parent, file_name)
+        return figures | {"name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))}
 
     available = ", ".join(file_name for _, file_name in gguf_models[:_MAX_FILES_IN_ERROR])
     if len(gguf_models) > _MAX_FILES_IN_ERROR:
@@ -124,7 +123,10 @@ def _iter_repository_gguf_models(folder: Folder) -> Iterator[tuple[Folder, str]]
 
 
 def _iter_gguf_part_names(file_name: str) -> Iterator[str]:
-    """Yields the names of all parts of a split GGUF model (`NAME-00001-of-00003.gguf`), or just `name` if unsplit."""
+    """Yields the file names of all parts of a split GGUF model, such as `NAME-00001-of-00003.gguf`.
+
+    If the model is not split, yields only `file_name`.
+    """
     split = _GGUF_PART_NAME.fullmatch(file_name)
     if split is None or not int(split[2]):
         return iter((file_name,))
@@ -188,8 +190,9 @@ def _read_hugging_face_figures(
 ) -> ModelFigures:
     """Returns the size and dimensions of a model that is stored as a configuration file and weights files.
 
-    `config_file` is empty if the folder has no configuration. An incomplete download is an error, unless `may_lack` is
-    True; the weights then count with their full size.
+    `config_file` is empty if the folder has no configuration. An incomplete download is an error, unless
+    `allow_incomplete` is True. In that case, the weights count with the size that they will have once they are
+    downloaded.
     """
     config = ModelConfig(folder.read_json(config_file) if config_file else {})
     try:

@@ -19,8 +19,8 @@ ChangeKind = Literal[
 class Change(NamedTuple):
     """One change of the cluster, with the state of the node after the change.
 
-    `token`: the position in the stream after this change; pass it as `resume`. `keys` and `detail`: they depend on
-    the `kind`. `at`: the Unix time of the change.
+    `token` is the position in the stream after this change; pass it to `watch` as `resume` to continue from there. The
+    meaning of `keys` and `detail` depends on `kind`. `at` is the Unix time of the change.
     """
 
     kind: ChangeKind

@@ -104,7 +104,6 @@ def of_user(workers: Workers, user: object) -> Workers:
         return workers
     if not isinstance(user, str):
         raise BadArgument(f"argument user: expected a user's name, got {user!r}", path="user")
-    own, supervisors = (
-        tuple(worker for worker in rows if worker.user == user) for rows in (workers, workers.supervisors)
-    )
-    return Workers(own, supervisors, workers.changes_s, lambda: workers.picture, workers.notes)
+    user_workers = tuple(worker for worker in workers if worker.user == user)
+    user_supervisors = tuple(supervisor for supervisor in workers.supervisors if supervisor.user == user)
+    return Workers(user_workers, user_supervisors, workers.changes_s, lambda: workers.picture, workers.notes)
