@@ -1,11 +1,8 @@
-"""Settings of all tests: profiles for the property tests, deadlines, garbage collection, and handling of Ctrl-C.
+"""Settings for all tests: Hypothesis profiles, timeouts, garbage collection, and the handling of Ctrl-C.
 
-The examples of property tests have no deadline, because test machines are shared. They are the same in every run,
-so that the result depends only on the commit; `deploy/test --all` uses more of them. To search for new examples, run
-`pytest tests/property --hypothesis-profile explore`, and add what it finds to the test as an explicit example.
-
-A shell that runs the tests in the background makes them ignore Ctrl-C, and their child processes inherit that. So the
-default handler is set again.
+Hypothesis examples have no deadline, because test machines are shared. Every run uses the same examples, so that the
+result depends only on the commit. `deploy/test --all` uses more examples. To search for new failing examples, run
+`pytest tests/property --hypothesis-profile explore`, and add each failure to its test as an explicit example.
 """
 
 import gc
@@ -25,20 +22,24 @@ settings.register_profile("big", deadline=None, derandomize=True, max_examples=2
 settings.register_profile("explore", deadline=None, max_examples=3000, print_blob=True)
 settings.load_profile("shoal")
 
+# Restore the default handler of Ctrl-C. A shell that runs the tests in the background makes them ignore SIGINT, and
+# their child processes would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# A developer's own settings, such as the socket of a private agent, must not change the results.
+# Remove the developer's own shoal settings, such as the socket of a private agent, so that they cannot change the test
+# results.
 for name in list(os.environ):
     if name.startswith("SHOAL_") and not name.startswith(("SHOAL_FUZZ_", "SHOAL_SOAK_", "SHOAL_TEST_")):
         del os.environ[name]
 
-# The path of a Unix socket has at most 103 bytes, and macOS's own temporary folder takes half of them.
+# Use /tmp if the default temporary folder has a long path. A Unix socket's path is limited to 103 bytes, and the
+# default folder of macOS takes half of that.
 if len(tempfile.gettempdir()) > len("/var/tmp"):
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
-# Simulations and property tests make many objects that reference counting frees soon. With Python's default threshold,
-# the collector would read them first.
+# Run the garbage collector less often than by default. Simulations and property tests create many short-lived objects,
+# which the collector would scan just before reference counting frees them.
 gc.set_threshold(50_000)
 
 
@@ -52,18 +53,24 @@ def pytest_runtest_setup(item):
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    if not hasattr(config, "workerinput"):  # the workers of xdist pass their reports on
+    # Record skipped tests only in the main pytest process, which also receives the reports of all xdist workers.
+    if not hasattr(config, "workerinput"):
         prerequisites.note_skips(terminalreporter.stats.get("skipped", ()))
 
 
 def pytest_collection_finish():
-    """Excludes modules and collected tests from garbage collection, because they stay until the end."""
+    """Excludes the imported modules and collected tests from garbage collection, since they live for the whole run."""
     gc.collect()
     gc.freeze()
 
 
 class FakeMachine:
-    """The measurements that a node's claims read. Tests change `gpus`, `free_mb` and `gone`."""
+    """Fake hardware measurements, for tests of how a node grants claims on its resources.
+
+    The constructor takes the node's labels, and `gpus` as a list of devices or as a number of 24 GiB GPUs. A test may
+    change three attributes: `gpus` (the devices), `free_mb` (the available memory) and `gone` (the ids of the GPUs that
+    have disappeared).
+    """
 
     def __init__(self, gpus=0, labels=()):
         if type(gpus) is int:
@@ -88,5 +95,5 @@ class FakeMachine:
 
 @pytest.fixture(scope="session")
 def machine_with():
-    """Returns a fake machine with a number or a list of GPUs, and with labels."""
+    """Returns the class of fake hardware. Call it with a number or a list of GPUs, and optionally with node labels."""
     return FakeMachine

@@ -1,10 +1,14 @@
-"""Gives each test a deadline by its marker, with pytest-timeout. `--timeout 0` turns them off, as for a debugger.
+"""A pytest plugin that gives each test a timeout according to its markers, using pytest-timeout.
 
-The library raises a failure once, wherever the test is. Three things are added, so that a late test still cleans up:
+`--timeout 0` turns the timeouts off, which is useful in a debugger.
 
-- In trio's own code, the failure would abandon all tasks. So they are cancelled instead, as after Ctrl-C.
-- The alarm repeats, because a `finally` may hang as well, and Hypothesis runs a failed example again.
-- The library stops its timer at any failure. So the teardown gets a new one.
+pytest-timeout raises a failure once, in whatever code is running. This plugin adds three things, so that a test that
+times out still cleans up:
+
+- If the alarm interrupts trio's internals, all tasks are cancelled, as after Ctrl-C. An exception there would abandon
+  them.
+- The alarm repeats, because a `finally` block may also hang, and because Hypothesis reruns a failed example.
+- The teardown gets a new timer, because pytest-timeout stops its timer at any failure.
 """
 
 import os
@@ -14,19 +18,20 @@ import traceback
 import pytest
 import trio
 
-# Seconds to wait for one step, such as a start or convergence, in a test that is not about time. A passing test needs
-# much less, except on a loaded machine.
+# The timeout in seconds for one step of a test that does not check timing, such as waiting for an agent to start. A
+# passing test needs much less, except on a loaded machine.
 PATIENCE = 45.0
-# Seconds for a test with its fixtures, by the first of these markers that it has. Each is a few times what the slowest
-# such test takes on two busy cores.
+# The timeout in seconds for a test and its fixtures, by pytest marker. The first marker listed here that the test has
+# applies. Each value is a few times what the slowest test with that marker takes on two busy cores.
 LIMITS = {"soak": 7200, "big": 3600, "long": 600}
 USUAL_LIMIT = 300
-# Seconds that a test gets to unwind after its deadline, before the next alarm.
-AGAIN = 30
+# The seconds that a timed-out test gets to clean up before the alarm fires again.
+ALARM_REPEAT_SECONDS = 30
 _SETTINGS = pytest.StashKey()
 
 
 def pytest_collection_modifyitems(config, items):
+    """Adds a timeout marker to each test that has none, unless the command line or environment sets a timeout."""
     if config.getoption("timeout") is not None or "PYTEST_TIMEOUT" in os.environ:
         return
     for item in items:
@@ -37,23 +42,25 @@ def pytest_collection_modifyitems(config, items):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_timeout_set_timer(item, settings):
+    """Makes the alarm of pytest-timeout repeat, and wraps its signal handler so that trio tasks can clean up."""
     result = yield
     item.stash[_SETTINGS] = settings
     if callable(fail := signal.getsignal(signal.SIGALRM)):
-        signal.signal(signal.SIGALRM, _sparing_trio(fail))
-        signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(AGAIN, settings.timeout))
+        signal.signal(signal.SIGALRM, _make_trio_safe_alarm_handler(fail))
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(ALARM_REPEAT_SECONDS, settings.timeout))
     return result
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item, call):
-    """Stops the alarm before pytest formats a failure, because an alarm during that would end the whole run."""
+    """Stops the timeout alarm before pytest formats a failure, since an alarm at that point would abort the run."""
     if call.excinfo is not None and _SETTINGS in item.stash:
         item.ihook.pytest_timeout_cancel_timer(item=item)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item):
+    """Restarts the timeout for a test's teardown. Aborts the session if the test has left `trio.run` unfinished."""
     if _is_in_trio():
         item.session.shouldfail = f"{item.name} could not be cancelled, so trio cannot run another test"
     if settings := item.stash.get(_SETTINGS, None):
@@ -62,7 +69,7 @@ def pytest_runtest_teardown(item):
 
 
 def _is_in_trio():
-    """The oldest trio that shoal supports has no `in_trio_run`."""
+    """Returns True inside `trio.run`. The oldest trio version that shoal supports lacks `in_trio_run` for this."""
     try:
         trio.current_time()
     except RuntimeError:
@@ -70,7 +77,12 @@ def _is_in_trio():
     return True
 
 
-def _sparing_trio(fail):
+def _make_trio_safe_alarm_handler(fail):
+    """Returns a SIGALRM handler that calls `fail`, the handler of pytest-timeout, without breaking trio.
+
+    An exception inside trio's internals would abandon all tasks. So the first alarm that interrupts those internals
+    schedules `fail` on the event loop instead.
+    """
     has_cancelled = False
 
     def handler(number, frame):
@@ -82,14 +94,16 @@ def _sparing_trio(fail):
             trio.lowlevel.current_trio_token().run_sync_soon(fail_all_tasks, number, frame)
 
     def fail_all_tasks(number, frame):
-        _print_tasks(trio.lowlevel.current_root_task())
-        fail(number, frame)  # trio cancels all tasks if such a call raises
+        _print_task_stacks(trio.lowlevel.current_root_task())
+        # Raise the timeout failure. trio cancels all tasks when a `run_sync_soon` callback raises.
+        fail(number, frame)
 
     return handler
 
 
-def _print_tasks(task):
+def _print_task_stacks(task):
+    """Prints the stack of a trio task and of all its descendants."""
     print(f"--- task {task.name}", *traceback.StackSummary.extract(task.iter_await_frames()).format(), sep="\n")
     for nursery in task.child_nurseries:
         for child in nursery.child_tasks:
-            _print_tasks(child)
+            _print_task_stacks(child)

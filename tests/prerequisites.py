@@ -1,6 +1,8 @@
-"""Skips a test that lacks root or a program. The reason begins with "needs", and `deploy/test` counts it at its end.
+"""Skips the tests that need root or a program that is not installed.
 
-A test has the marker `root` or `needs("cc", "nft")`. A fixture or a helper calls `program("cc")`.
+A test declares its needs with the marker `root` or `needs("cc", "nft")`. A fixture or helper calls `program("cc")`
+instead. Each reason for skipping begins with "needs", and `deploy/test` prints a count of these reasons when it
+finishes.
 """
 
 import os
@@ -11,11 +13,12 @@ import pytest
 
 
 def program(name):
-    """Returns the path of a program, or skips the test."""
+    """Returns the path of the named program, or skips the current test if the program is not installed."""
     return shutil.which(name) or pytest.skip(f"needs {name}")
 
 
 def check_markers(item):
+    """Skips the test if it is marked `root` and runs as another user, or is marked `needs` and a program is missing."""
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
     for marker in item.iter_markers("needs"):
@@ -24,7 +27,7 @@ def check_markers(item):
 
 
 def note_skips(reports):
-    """Appends the reason of each skipped test to the file from which `deploy/test` makes its table."""
+    """Appends the reason of each skipped test to the file `$TEST_SKIPS_FILE`, which `deploy/test` summarises."""
     if path := os.environ.get("TEST_SKIPS_FILE"):
         reasons = [" ".join(report.longrepr[2].removeprefix("Skipped: ").split()) for report in reports]
         with Path(path).open("a") as file:

@@ -1,4 +1,4 @@
-"""Generates the tables of calls, errors, launchers, settings, metrics and timings."""
+"""Generates the manual's tables of API calls, errors, job launchers, settings, metrics and gossip timings."""
 
 import inspect
 import json
@@ -10,12 +10,13 @@ from pages import table
 _DEMAND = {"cpus", "memory", "gpus", "gpu_memory", "resources"}
 
 
-def _first_line(thing: object) -> str:
-    """Returns the first sentence of a docstring as one line."""
-    return " ".join((inspect.getdoc(thing) or "").split("\n\n")[0].split())
+def _docstring_summary(documented_object: object) -> str:
+    """Returns the first paragraph of an object's docstring, joined into one line."""
+    return " ".join((inspect.getdoc(documented_object) or "").split("\n\n")[0].split())
 
 
 def launchers() -> str:
+    """Returns a Markdown table of the programs that shoal recognises as launchers of other processes."""
     from shoal.agent.jobs.lifecycle.launchers import LAUNCHERS
 
     rows = [(origin, ", ".join(f"`{name}`" for name in names)) for origin, names in LAUNCHERS.items()]
@@ -23,7 +24,10 @@ def launchers() -> str:
 
 
 def calls() -> str:
-    """Lists the calls of the local API, with their HTTP paths. The OpenAPI file has the types and the answers."""
+    """Returns a Markdown list of the agent's API calls, each with its HTTP route, permission level and arguments.
+
+    The types of the arguments and responses are left to the OpenAPI file.
+    """
     from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.http.openapi import documented_arguments
@@ -46,22 +50,22 @@ def calls() -> str:
         kind = ", a stream" if type(call).__name__ == "Stream" else ""
         how = f"{'/'.join(route.method for route in own)} `{path}`, {call.level.name.lower()}{kind}"
         takes = f" Takes {arguments(call)}." if arguments(call) else ""
-        lines.append(f"- `{call.name}` ({how}): {_first_line(call.run)}{takes}")
+        lines.append(f"- `{call.name}` ({how}): {_docstring_summary(call.run)}{takes}")
     return "\n".join(lines)
 
 
 def errors() -> str:
-    """Lists the kinds of errors, with the exit code of the command line and the HTTP status."""
+    """Returns a Markdown table of shoal's error types, each with its command-line exit code and its HTTP status."""
     from shoal.agent.api.http.faults import http_status_for_error
     from shoal.agent.errors import ShoalError
 
     kinds = sorted(ShoalError.by_kind.items(), key=lambda item: (item[1].exit_code, item[0]))
-    rows = [(f"`{k}`", str(c.exit_code), str(int(http_status_for_error(c))), _first_line(c)) for k, c in kinds]
+    rows = [(f"`{k}`", str(c.exit_code), str(int(http_status_for_error(c))), _docstring_summary(c)) for k, c in kinds]
     return table(("kind", "exit code", "HTTP", "meaning"), rows)
 
 
 def openapi() -> str:
-    """Returns the OpenAPI document that an agent serves, with a line for each path and each schema."""
+    """Returns the OpenAPI document that an agent serves, as JSON with one line for each path and each schema."""
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.http.openapi import document
     from shoal.agent.api.http.routes import Routes
@@ -76,7 +80,7 @@ def openapi() -> str:
 
 
 def settings() -> str:
-    """Lists the settings, with their defaults and flags."""
+    """Returns a Markdown table of the agent's settings, with their defaults and command-line flags."""
     from shoal.agent.config.config import Config
     from shoal.agent.config.settings import SETTINGS, cli_flag_for
     from shoal.agent.config.validators import to_json_value
@@ -99,7 +103,7 @@ def settings() -> str:
 
 
 def metrics() -> str:
-    """Lists the metrics, with their kinds and labels."""
+    """Returns a Markdown table of the agent's Prometheus metrics, with their types and labels."""
     from shoal.agent.api.http import api_metrics, service_metrics
     from shoal.agent.daemon import capacity_metrics
     from shoal.agent.daemon import metrics as of_parts
@@ -112,10 +116,13 @@ def metrics() -> str:
 
 
 def timings() -> str:
-    """Lists the timings of the three gossip profiles."""
+    """Returns a Markdown table of the gossip settings in each of the profiles lan, wan and local."""
     from shoal.gossip.values.settings import Settings
 
     profiles = [Settings.lan(), Settings.wan(), Settings.local()]
     names = [field.name for field in attrs.fields(Settings) if field.name != "cluster"]
-    rows = [(f"`{name}`", *(json.dumps(getattr(each, name)).removesuffix(".0") for each in profiles)) for name in names]
+    rows = [
+        (f"`{name}`", *(json.dumps(getattr(profile, name)).removesuffix(".0") for profile in profiles))
+        for name in names
+    ]
     return table(("setting", "lan", "wan", "local"), rows)

@@ -1,4 +1,4 @@
-"""The reference of docs/reference/commands.md, from the parsers of the command line."""
+"""Generates the command reference in docs/reference/commands.md from the argparse parsers of the `shoal` command."""
 
 import argparse
 import re
@@ -9,13 +9,14 @@ from shoal.agent.cli.command import command_of
 from shoal.agent.cli.table import SECTIONS
 from shoal.agent.config.settings import SETTINGS, cli_flag_for
 
-# The page's first lines describe these once.
+# These flags are not listed under each command, because the top of the reference page describes them.
 COMMON = {"--help", "--socket", "--output"}
-# The page of settings has these.
+# The flags that override the agent's settings. The manual describes them on its page about settings.
 SETTING_FLAGS = {cli_flag_for(section, key) for section, keys in SETTINGS.items() for key in keys}
 
 
-def _usage(action):
+def _format_argument_syntax(action):
+    """Returns the syntax of an argparse argument as Markdown code, such as `--count N`."""
     value = action.metavar or (" / ".join(map(str, action.choices)) if action.choices else action.dest.upper())
     if not action.option_strings:
         return f"`{value}`"
@@ -23,59 +24,68 @@ def _usage(action):
     return f"`{', '.join(action.option_strings)}{endings.get(action.nargs, f' {value}')}`"
 
 
-def _meaning(action):
+def _format_argument_help(action):
+    """Returns the help text of an argparse argument, escaped for Markdown."""
     text = action.help.replace("%%", "%").removesuffix(" [default: none]")
     return re.sub(r"([\[\]<*])", r"\\\1", text)
 
 
-def _rows(parser):
-    """Returns the usage and the meaning of each argument that the command's help shows."""
-    left_out = COMMON | SETTING_FLAGS if _takes_settings(parser) else COMMON
+def _describe_arguments(parser):
+    """Returns (syntax, help text) for each argument of a command, except hidden and globally documented flags."""
+    left_out = COMMON | SETTING_FLAGS if _has_all_setting_flags(parser) else COMMON
     return [
-        (_usage(action), _meaning(action))
+        (_format_argument_syntax(action), _format_argument_help(action))
         for action in (*parser.positionals(), *parser.options_shown_in_help())
         if action.help != argparse.SUPPRESS and left_out.isdisjoint(action.option_strings)
     ]
 
 
-def _takes_settings(parser):
+def _has_all_setting_flags(parser):
     return set(parser.option_names()) >= SETTING_FLAGS
 
 
-def _flag(row):
-    """Returns the long name of a row's flag, or None for a positional argument."""
-    found = re.search(r"--[\w-]+", row[0])
-    return found and found[0]
+def _extract_long_flag(row):
+    """Returns the long flag, such as "--count", in a (syntax, help text) pair, or None if there is none."""
+    match = re.search(r"--[\w-]+", row[0])
+    return match and match[0]
 
 
-def _shared(parsers):
-    """Returns the rows of the flags that several commands have. Of several meanings, the most common one is shared."""
-    counts, shared = Counter(row for parser in parsers for row in _rows(parser) if _flag(row)), {}
+def _find_shared_flags(parsers):
+    """Returns a (syntax, help text) pair for each flag that several commands define identically.
+
+    If a flag has several such definitions, the most common definition is returned.
+    """
+    counts, shared = (
+        Counter(row for parser in parsers for row in _describe_arguments(parser) if _extract_long_flag(row)),
+        {},
+    )
     for row, count in counts.most_common():
         if count > 1:
-            shared.setdefault(_flag(row), row)
+            shared.setdefault(_extract_long_flag(row), row)
     return [shared[flag] for flag in sorted(shared)]
 
 
-def _command(name, example, parser, shared):
-    parts, rows = [f"### {name}", parser.description, f"`{example}`"], _rows(parser)
+def _format_command_section(name, example, parser, shared):
+    """Returns the Markdown section about one command. Flags in `shared` are only named, with a link to their table."""
+    parts, rows = [f"### {name}", parser.description, f"`{example}`"], _describe_arguments(parser)
     if own := [row for row in rows if row not in shared]:
         parts.append("\n".join(f"- {usage}: {meaning}" for usage, meaning in own))
-    if flags := [f"`{_flag(row)}`" for row in rows if row in shared]:
+    if flags := [f"`{_extract_long_flag(row)}`" for row in rows if row in shared]:
         parts.append(f"[Shared flags](#shared-flags): {', '.join(flags)}.")
-    if _takes_settings(parser):
+    if _has_all_setting_flags(parser):
         parts.append("It also takes the flag of each [setting](settings.md#all-settings).")
     return "\n\n".join(parts)
 
 
 def reference():
+    """Returns the Markdown reference of all commands, followed by a table of the flags that several commands share."""
     parsers = {name: command_of(name).parser(name) for commands in SECTIONS.values() for name in commands}
-    shared = _shared(parsers.values())
+    shared = _find_shared_flags(parsers.values())
     parts = []
     for heading, commands in SECTIONS.items():
         parts += [
             f"## {heading}",
-            *(_command(name, entry[2], parsers[name], shared) for name, entry in commands.items()),
+            *(_format_command_section(name, entry[2], parsers[name], shared) for name, entry in commands.items()),
         ]
     about = "These flags have the same meaning in every command that lists them."
     return "\n\n".join([*parts, "## Shared flags", about, table(("flag", "meaning"), shared)])

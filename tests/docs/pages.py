@@ -1,4 +1,4 @@
-"""The Markdown files of the tree, and the form of a table and of a fenced block in them."""
+"""Lists and reads the repository's Markdown pages, parses their fenced code blocks, and formats Markdown tables."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -19,16 +19,17 @@ def read(page: str) -> str:
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Returns a Markdown table. Cells are text; a `|` in a cell is escaped."""
+    """Returns a Markdown table with the column titles `head`. Any `|` in a cell is escaped."""
     lines = [head, ["---"] * len(head), *rows]
     return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
 @dataclass(frozen=True)
 class Block:
-    """A fenced block. `span`: the place of `text` in the page.
+    """A fenced code block in a Markdown page.
 
-    `remarks`: the HTML comments on the lines before it, such as `{"varies": PATTERN}`.
+    `span` holds the start and end offsets of `text` within the page. `remarks` holds the HTML comments directly above
+    the block: `<!-- varies: PATTERN -->` becomes `{"varies": "PATTERN"}`.
     """
 
     language: str
@@ -38,26 +39,33 @@ class Block:
 
     @property
     def commands(self) -> list[str]:
-        """The lines of an `sh` block, or the `$ ` lines of a `console` block, without their comments."""
+        """The shell commands in this code block, without trailing comments.
+
+        In a `console` block, these are the lines that begin with the prompt `$ `. In other blocks, every line is a
+        command.
+        """
         prompt = "$ " if self.language == "console" else ""
         lines = (line.removeprefix(prompt) for line in self.text.splitlines() if line.startswith(prompt))
         return [re.sub(r" +# .*", "", line) for line in lines]
 
     @property
     def outputs(self) -> list[list[str]]:
-        """The lines that a `console` block shows after each of its commands."""
+        """For each command in a `console` code block, the lines of output that are shown after it."""
         return [shown.splitlines() for shown in re.split(r"^\$ .*\n", self.text, flags=re.MULTILINE)[1:]]
 
 
 def blocks(text: str) -> list[Block]:
-    """Returns the fenced blocks of a page's text."""
+    """Returns the fenced code blocks in a Markdown text."""
     return [
-        Block(found["language"], found["text"], found.span("text"), dict(_REMARK.findall(found["remarks"])))
-        for found in _FENCED.finditer(text)
+        Block(match["language"], match["text"], match.span("text"), dict(_REMARK.findall(match["remarks"])))
+        for match in _FENCED.finditer(text)
     ]
 
 
 def left_to(test: str, page: str) -> list[Block]:
-    """Returns the blocks of a page that are marked `tested in` this file. `test`: absolute, or from the tree's top."""
+    """Returns the code blocks of a Markdown page that are marked `<!-- tested in PATH -->` with the path `test`.
+
+    `test` is the path of a test file, either absolute or relative to the repository's root.
+    """
     path = (TREE / test).resolve().relative_to(TREE.resolve()).as_posix()
     return [block for block in blocks(read(page)) if block.remarks.get("tested in") == path]

@@ -1,4 +1,4 @@
-"""Generates the tables of the placement rules."""
+"""Generates the manual's tables of the rules that exclude, rank and score nodes during placement."""
 
 from unittest.mock import Mock
 
@@ -6,7 +6,7 @@ from pages import table
 
 
 def reasons() -> str:
-    """Lists the reasons that exclude a node, in the order in which they are reported."""
+    """Returns a Markdown table of the reasons for which placement excludes a node, in the order they are reported."""
     from shoal.placement.rules.filter import MIN_BATTERY_PERCENT, PSI_FULL_LIMIT, STALL_LIMIT, ReasonKind
 
     meanings = {
@@ -90,8 +90,11 @@ RANK_KEY_MEANINGS = {
 }
 
 
-def _keys(policy, scorer) -> list[str]:
-    """Returns the names of the rank keys in their order, for a situation that has all of them."""
+def _list_rank_key_names(policy, scorer) -> list[str]:
+    """Returns the names of the criteria by which nodes are ranked under this policy, most important first.
+
+    The request is a mock, which enables as many optional criteria as possible.
+    """
     from shoal.placement.rules.rank_keys import rank_keys
 
     everything = Mock(options=Mock(key=""), policy=policy, task=Mock(requirement=None, model=None))
@@ -99,29 +102,32 @@ def _keys(policy, scorer) -> list[str]:
 
 
 def rank_keys() -> str:
+    """Returns a Markdown table of the criteria by which the agent's default policy ranks nodes, in their order."""
     from shoal.placement import Policy
     from shoal.placement.rules.need_score import NeedBasedScorer
 
-    names = _keys(Policy.agent, Mock(spec=NeedBasedScorer))
-    names[2:2] = "packing", "spreading", "gpus_free"  # these exclude each other
+    names = _list_rank_key_names(Policy.agent, Mock(spec=NeedBasedScorer))
+    # Insert these ranking criteria by hand. They are mutually exclusive, so no single request has all three.
+    names[2:2] = "packing", "spreading", "gpus_free"
     names.insert(2, "transient")
     names[:0] = "real_gpu", "minor_card"
     return table(("key", "the better node"), [(f"`{name}`", RANK_KEY_MEANINGS[name]) for name in names])
 
 
 def banded_keys() -> str:
+    """Returns a Markdown table of the criteria by which the policy `banded` ranks nodes, without the first two."""
     from shoal.placement import Policy
 
-    names = _keys(Policy.banded, Mock())[2:]
+    names = _list_rank_key_names(Policy.banded, Mock())[2:]
     return table(("key", "the better node"), [(f"`{name}`", RANK_KEY_MEANINGS[name]) for name in names])
 
 
 def score_terms() -> str:
-    """Lists the terms of the fit score, with the constants of `rules/score.py`."""
+    """Returns a Markdown table of the components of a node's placement score, with the points from `rules/score.py`."""
     from shoal.placement.rules import apple_turboquant
     from shoal.placement.rules import score as s
 
-    def each(points: dict[str, int]) -> str:
+    def format_points(points: dict[str, int]) -> str:
         return ", ".join(f"{name} {number}" for name, number in points.items())
 
     (_, most_verified, most_announced), *_, (_, least_verified, least_announced) = apple_turboquant.TURBOQUANT_POINTS
@@ -138,13 +144,13 @@ def score_terms() -> str:
     rows = [
         ("memory", f"1 for each {s._MB_PER_POINT} MiB that are free, at most {s._MAX_RAM}", "the same"),
         ("cores", f"1 for each, at most {s._MAX_CORES}", "the same"),
-        ("pressure level", each(s._PRESSURE), "the same"),
+        ("pressure level", format_points(s._PRESSURE), "the same"),
         ("local", f"{s._LOCAL} for the local node", "the same"),
         ("GPU", gpu, f"{s._MAX_GPU} for any GPU"),
         ("TurboQuant", turboquant, "always as if verified"),
         ("unified memory", unified, "nothing for TurboQuant"),
         ("fast link", f"{s._FAST_LINK} for another node that is reached by a fast link", "none"),
-        ("network", each(s._NETWORK), "none"),
+        ("network", format_points(s._NETWORK), "none"),
         ("memory stalls", f"-{s._PSI_SHARE} for each percent, at most -{s._MAX_PSI}", "none"),
         ("load", f"-{s._LOAD_SCALE} for each unit per core above {s._FREE_LOAD}, at most -{s._MAX_LOAD}", "none"),
         ("storage", f"-{s._HDD} for a heavy task on a hard disk", "none"),

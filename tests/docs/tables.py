@@ -1,8 +1,10 @@
-"""Writes the generated tables into the pages of docs/, and the OpenAPI file.
+"""Writes the generated tables into the pages of docs/, and writes the OpenAPI file.
 
-A table is between `<!-- generated: NAME -->` and `<!-- end generated -->`. `python tests/docs/tables.py` rewrites all
-tables, and `test_tables.py` fails when one is out of date. To add a table, write a function that returns Markdown, add
-it to `TABLES`, put the two marks into a page, and run this script.
+Each table stands between the markers `<!-- generated: NAME -->` and `<!-- end generated -->`.
+`python tests/docs/tables.py` rewrites all tables, and `test_tables.py` fails if a table is out of date.
+
+To add a table, write a function that returns Markdown, and add the function to `TABLES`. Then put the two markers into
+a page, and run this script.
 """
 
 import functools
@@ -60,15 +62,16 @@ _BLOCK = re.compile(r"<!-- generated: (?P<name>[a-z-]+) -->\n(?P<body>.*?)<!-- e
 
 
 def blocks() -> list[tuple[str, str]]:
-    """Returns the name and the text of each generated table in the pages."""
-    return [(found["name"], found["body"].strip()) for page in PAGES for found in _BLOCK.finditer(read(page))]
+    """Returns the name and the current text of each generated table in the Markdown pages."""
+    return [(match["name"], match["body"].strip()) for page in PAGES for match in _BLOCK.finditer(read(page))]
 
 
-def _fresh(found: re.Match[str]) -> str:
-    return f"<!-- generated: {found['name']} -->\n{TABLES[found['name']]().strip()}\n<!-- end generated -->"
+def _regenerate_table(match: re.Match[str]) -> str:
+    """Regenerates the table that the regular expression has matched, and returns it with its enclosing markers."""
+    return f"<!-- generated: {match['name']} -->\n{TABLES[match['name']]().strip()}\n<!-- end generated -->"
 
 
 if __name__ == "__main__":
     (TREE / OPENAPI).write_text(agent_tables.openapi(), encoding="utf-8")
     for page in PAGES:
-        (TREE / page).write_text(_BLOCK.sub(_fresh, read(page)), encoding="utf-8")
+        (TREE / page).write_text(_BLOCK.sub(_regenerate_table, read(page)), encoding="utf-8")

@@ -1,7 +1,8 @@
-"""Rows of the tables in `docs/internals/protocol.md` that give the byte layout, read from `gossip/wire/`.
+"""Generates the tables of the gossip protocol's byte layout in `docs/internals/protocol.md`.
 
-Numbers, widths and the order of fields come from the code. The names of the fields are in the comment behind each
-`struct.Struct`. A new type of message or item raises KeyError until it is described here.
+Type numbers, field widths and the order of fields come from the code in `gossip/wire/`. Field names come from the
+trailing comment of each `struct.Struct` there. A new type of message or item raises KeyError until it is described in
+this file.
 """
 
 import inspect
@@ -15,7 +16,8 @@ from shoal.gossip.wire import codec, item_parser, items, messages
 
 _WIDTHS = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
 
-# Maps each message to its transport, its fixed parts after the header, and its reply.
+# Maps each gossip message type to its transports, the fixed-size structs that follow its header, and its possible
+# replies.
 _MESSAGES = {
     "PING": ("UDP, TCP", ("SUMMARY", "PING"), "ack, not_me"),
     "ACK": ("UDP, TCP", ("SUMMARY",), ""),
@@ -37,7 +39,8 @@ _MESSAGES = {
 }
 _PARTS = {"HEADER": "header", "SUMMARY": "summary", "PING": "target", "REQUEST": "relay target"}
 
-# Maps each item to its body and its meaning. `{ROW}` stands for the fields of the struct `_ROW`.
+# Maps each type of item (a variable part of a gossip message) to its byte layout and its meaning. A placeholder such as
+# `{ROW}` is replaced by the fields of the `struct.Struct` named `_ROW`.
 _ITEMS = {
     "ROW": (
         (
@@ -71,50 +74,62 @@ _ITEMS = {
 }
 
 
-def _layouts(module):
-    """Returns the fields of each commented struct of a module as text, by the name of the struct."""
-    found = {}
+def _describe_struct_fields(module):
+    """Returns a text such as "id 16, port u16" for each `struct.Struct` in a module, by the struct's name.
+
+    The field names come from the trailing comment of the struct's definition. Structs without such a comment are
+    skipped.
+    """
+    layouts = {}
     for name, comment in re.findall(r"\n_(\w+) = struct\.Struct\(.*\)  # (.*)", inspect.getsource(module)):
         codes = re.findall(r"\d+s|[BHIQ]", getattr(module, f"_{name}").format)
         fields = zip(comment.split(", "), codes, strict=True)
-        found[name] = ", ".join(f"{field} {_WIDTHS.get(code, code[:-1])}" for field, code in fields)
-    return found
+        layouts[name] = ", ".join(f"{field} {_WIDTHS.get(code, code[:-1])}" for field, code in fields)
+    return layouts
 
 
-def _numbered(module):
-    """Returns the names that a module assigns from a `range`."""
+def _find_enumerated_constants(module):
+    """Returns the names of the constants that a module numbers with an assignment such as `A, B = range(2)`."""
     return re.findall(r"\w+", " ".join(re.findall(r"^([A-Z_, ]+) = range\(", inspect.getsource(module), re.MULTILINE)))
 
 
-def _size(*parts):
+def _format_total_struct_size(*parts):
     return str(sum(getattr(codec, f"_{part}").size for part in parts))
 
 
 def fixed_parts():
-    return [(_PARTS[name], _size(name), fields) for name, fields in _layouts(codec).items()]
+    """Returns a table row (name, size in bytes, fields) for each fixed-size part of a gossip message."""
+    return [
+        (_PARTS[name], _format_total_struct_size(name), fields)
+        for name, fields in _describe_struct_fields(codec).items()
+    ]
 
 
 def message_types():
+    """Yields a table row for each gossip message type: number, name, transports, fixed parts, replies and meaning."""
     classes = codec._PLAIN_MESSAGE_CLASSES | {codec.PING: messages.Ping, codec.ACK: messages.Ack}
     classes[codec.PING_REQUEST] = messages.PingRequest
-    for name in _numbered(codec):
+    for name in _find_enumerated_constants(codec):
         number, (transport, parts, reply) = getattr(codec, name), _MESSAGES[name]
         meaning = classes[number].__doc__.splitlines()[0]
         yield str(number), f"`{name.lower()}`", transport, ", ".join(map(_PARTS.get, parts)), reply, meaning
 
 
 def flags():
+    """Returns a table row (value, name, meaning) for each flag in the header of a gossip message."""
     described = re.findall(r'(\w+): Final = (\d+)\n +"""(.*)"""', inspect.getsource(messages.MessageFlag))
     return [(value, f"`{name}`", meaning) for name, value, meaning in described]
 
 
 def item_types():
-    for name in _numbered(items):
+    """Yields a table row (number, name, byte layout, meaning) for each type of item that a gossip message can carry."""
+    for name in _find_enumerated_constants(items):
         body, meaning = _ITEMS[name]
-        yield str(getattr(items, name)), f"`{name.lower()}`", body.format(**_layouts(items)), meaning
+        yield str(getattr(items, name)), f"`{name.lower()}`", body.format(**_describe_struct_fields(items)), meaning
 
 
 def vitals_row():
+    """Returns a sentence that lists the fields of a node's gossiped measurements, each with its width in bits."""
     fields = [("counter", 8 * vitals.COUNTER_BYTES), *((field.name, field.bits) for field in vitals._FIELDS)]
     return ", ".join(f"`{name}` {bits}" for name, bits in fields) + "."
 
@@ -124,7 +139,7 @@ def section_kinds():
 
 
 def limits():
-    """Yields the limits on work that other nodes can cause: what is limited, and the value."""
+    """Yields a table row (what is limited, the limit) for each limit on the load that other nodes can cause."""
     members = Settings.lan().max_members
     yield "size of a stream frame", f"{codec.MAX_STREAM_BYTES >> 20} MiB"
     part = f"{item_parser.SLICE_BYTES >> 10} KiB"
@@ -136,5 +151,8 @@ def limits():
     of_one = f"{rate_limits.NEW_IDS_PER_SENDER_SECOND} a second from one member's gossip"
     yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_PER_SECOND} a second; {of_one}"
     yield "datagrams from one host and port", f"{rate_limits.PACKETS_PER_SECOND} a second"
-    each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.REQUEST_TIMEOUT_SECONDS:g} s each"
-    yield "TLS handshakes", f"{invitations.MAX_HANDSHAKES_PER_SECOND} a second, {tcp.MAX_CONNECTIONS} at once; {each}"
+    per_handshake = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.REQUEST_TIMEOUT_SECONDS:g} s each"
+    yield (
+        "TLS handshakes",
+        f"{invitations.MAX_HANDSHAKES_PER_SECOND} a second, {tcp.MAX_CONNECTIONS} at once; {per_handshake}",
+    )

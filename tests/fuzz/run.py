@@ -1,12 +1,14 @@
-"""Fuzzes every parser of foreign bytes or text, guided by code coverage. Run by hand; needs `atheris`.
+"""Fuzzes every parser of untrusted bytes or text, guided by code coverage. Run it by hand; it needs `atheris`.
 
-    python tests/fuzz/run.py --seconds 60                   each target for a minute
-    python tests/fuzz/run.py --seconds 600 wire node        only these; `--list` names them
-    python tests/fuzz/run.py --input FILE wire              one input again, as a finding's last line says
+    python tests/fuzz/run.py --seconds 60                   fuzzes each target for a minute
+    python tests/fuzz/run.py --seconds 600 wire node        fuzzes two targets; `--list` names all
+    python tests/fuzz/run.py --input FILE wire              replays an input that has failed
 
-A target (see `targets`) fails when it raises anything but its documented error, or when a parsed value cannot be
-encoded and parsed again. It also fails when an input needs more than 10 s or 1 GiB. Inputs that reach new code are kept
-in `--corpus`, by default a temporary directory. Exit code 1 means that something was found.
+`targets.py` defines the targets. A target fails if its parser raises anything but the documented error, or if a parsed
+value cannot be encoded and parsed again. It also fails if an input needs more than 10 s or 1 GiB.
+
+Inputs that reach new code are kept in `--corpus`, which is a temporary directory by default. The exit code is 1 if any
+target failed.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from pathlib import Path
 
 import targets
 
-# Length limit of the inputs that libFuzzer makes. Stream frames may be longer, but longer ones reach no other code.
+# The maximum length of the inputs that libFuzzer generates. Real TCP messages can be longer, but longer inputs reach no
+# additional code.
 INPUT_BYTES = 4096
 ONE_INPUT_SECONDS = 10
 MEMORY_MIB = 1024
@@ -31,7 +34,10 @@ _COVERED = re.compile(r"cov: (\d+) ft: (\d+) corp: (\d+)")
 
 
 def fuzz(name: str) -> None:
-    """Fuzzes one target in this process, with the remaining arguments for libFuzzer. Never returns."""
+    """Fuzzes the named target in this process, passing the remaining command-line arguments to libFuzzer.
+
+    This function never returns, because libFuzzer exits the process.
+    """
     import atheris
 
     with atheris.instrument_imports(include=["shoal"]):
@@ -41,7 +47,10 @@ def fuzz(name: str) -> None:
 
 
 def run(name: str, seconds: int, corpus: Path, found: Path) -> bool:
-    """Fuzzes one target in a new process. Returns True when nothing was found."""
+    """Fuzzes the named target in a child process, prints a summary, and returns True if no failure was found.
+
+    Inputs that reach new code are kept under `corpus`. Inputs that cause a failure are saved in `failures_dir`.
+    """
     inputs = corpus / name
     inputs.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(targets.TARGETS[name]().seeds()):
@@ -60,6 +69,7 @@ def run(name: str, seconds: int, corpus: Path, found: Path) -> bool:
 
 
 def main() -> int:
+    """Lists the fuzz targets, replays one input, or fuzzes, as the command line asks. Returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=int, default=60, help="for each target")
     parser.add_argument("--corpus", type=Path, help="a directory for the inputs, kept from run to run")
@@ -82,12 +92,13 @@ def main() -> int:
         print("atheris is not installed in this environment: pip install atheris", file=sys.stderr)
         return 2
     with tempfile.TemporaryDirectory(prefix="shoal-fuzz-") as directory:
-        found = Path(tempfile.mkdtemp(prefix="shoal-found-"))
-        # libFuzzer ends its process without cleaning up, so its temporary files are deleted with this directory.
+        failures_dir = Path(tempfile.mkdtemp(prefix="shoal-found-"))
+        # Put the fuzzing processes' temporary files into a directory that is deleted afterwards, because libFuzzer
+        # exits without cleaning up.
         os.environ["TMPDIR"] = directory
-        results = [run(name, options.seconds, options.corpus or Path(directory), found) for name in chosen]
+        results = [run(name, options.seconds, options.corpus or Path(directory), failures_dir) for name in chosen]
         if all(results):
-            found.rmdir()
+            failures_dir.rmdir()
         return 0 if all(results) else 1
 
 

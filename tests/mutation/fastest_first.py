@@ -1,10 +1,16 @@
-"""A plugin of pytest. The unmutated run notes the time of each test, and later runs begin with the quick ones."""
+"""A pytest plugin that runs the fastest tests first, so that a mutant is detected as early as possible.
+
+The first run, on the unmutated code, records the duration of each test. Later runs sort the tests by these durations.
+"""
 
 import json
 from pathlib import Path
 
-TIMES = Path(__file__).with_name("times.json")  # only in the scratch copy
-# Tests that differ by less keep their order, and so share the fixtures of their module.
+# The file of recorded test durations. It is created only in the temporary copy of the repository in which mutants are
+# tested.
+TIMES = Path(__file__).with_name("times.json")
+# Test durations are rounded down to a multiple of this value for sorting. Tests of similar duration then keep their
+# order, and can still share their module's fixtures.
 STEP_SECONDS = 0.25
 
 known = json.loads(TIMES.read_text()) if TIMES.exists() else {}

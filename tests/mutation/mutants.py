@@ -1,4 +1,4 @@
-"""Makes mutants with the operators of cosmic-ray, and draws a fair sample of them."""
+"""Generates mutants (source files with one small deliberate bug) with cosmic-ray, and samples them at random."""
 
 import difflib
 import tomllib
@@ -10,8 +10,8 @@ from random import Random
 from cosmic_ray.ast import Visitor, ast_nodes, get_ast
 from cosmic_ray.operators.provider import OperatorProvider
 
-# The slips that people make. Most other replacements raise TypeError wherever they run (`+` to `>>`), which shows only
-# that the line ran, or they change nothing (`==` to `is`).
+# The cosmic-ray mutation operators that resemble real programming mistakes. Most other operators are useless: they
+# either change nothing (`==` to `is`), or raise TypeError whenever the line runs (`+` to `>>`).
 OPERATORS = [
     *(f"ReplaceBinaryOperator_{pair}" for pair in ("Add_Sub", "Sub_Add", "Mul_Div", "Div_Mul", "FloorDiv_Mul")),
     *(f"ReplaceBinaryOperator_{pair}" for pair in ("Mod_FloorDiv", "Pow_Mul", "BitOr_BitAnd", "BitAnd_BitOr")),
@@ -28,13 +28,15 @@ EQUIVALENT = Path(__file__).with_name("equivalent.toml")
 
 @dataclass(frozen=True)
 class Mutant:
+    """A source file with one deliberate bug on `line`. `original` and `mutated` each hold the whole file's text."""
+
     path: str
     line: int
     original: str
     mutated: str
 
     def changes(self):
-        """Returns the lines of a diff, without its head and context."""
+        """Returns the removed and added lines of the mutation's unified diff, without the header and context lines."""
         lines = difflib.unified_diff(self.original.splitlines(), self.mutated.splitlines(), lineterm="", n=0)
         return list(lines)[3:]
 
@@ -43,6 +45,8 @@ class Mutant:
         return "\n".join(list(lines)[3:])
 
     def is_listed_as_equivalent(self):
+        """Returns True if `equivalent.toml` lists this mutation as one that cannot change the program's behaviour."""
+
         def bare(lines):
             return ["".join(line.split()) for line in lines]
 
@@ -51,11 +55,15 @@ class Mutant:
 
 
 class _DropCondition:
-    """An operator that the library lacks: `a and b` becomes `a`, or `b`. The same goes for `or`."""
+    """A mutation operator that drops one operand of `and` or `or`, so that `a and b` becomes `a` or becomes `b`.
+
+    cosmic-ray has no such operator.
+    """
 
     def mutation_positions(self, node):
         if node.type in ("and_test", "or_test"):
-            for condition in node.children[::2]:  # the keywords stand between them
+            # Take every second child, because the operands alternate with the keywords `and` or `or`.
+            for condition in node.children[::2]:
                 yield condition.start_pos, condition.end_pos
 
     def mutate(self, node, index):
@@ -67,7 +75,9 @@ class _DropCondition:
         return node
 
 
-class _Replacer(Visitor):
+class _SingleNodeMutator(Visitor):
+    """Walks a syntax tree, and applies a mutation operator to the node `target` only."""
+
     def __init__(self, operator, target, index):
         self._operator, self._target, self._index = operator, target, index
 
@@ -75,8 +85,11 @@ class _Replacer(Visitor):
         return self._operator.mutate(node, self._index) if node is self._target else node
 
 
-def _never_runs(node):
-    """Returns True in an annotation, and under `if TYPE_CHECKING`. No operator changes a string or a docstring."""
+def _is_only_for_type_checking(node):
+    """Returns True if the syntax node is inside a type annotation or an `if TYPE_CHECKING` block.
+
+    Docstrings need no such check, because no mutation operator changes a string.
+    """
     while node is not None:
         before = node.get_previous_sibling() if node.parent else None
         if before == "->" or (before == ":" and node.parent.type in ("tfpdef", "annassign")):
@@ -87,43 +100,49 @@ def _never_runs(node):
     return False
 
 
-def _marks_keywords(node):
-    """Returns True for the `*` of a signature, which the library takes for a multiplication."""
+def _is_keyword_only_marker(node):
+    """Returns True for the bare `*` in a function's signature, which cosmic-ray mistakes for a multiplication."""
     return node == "*" and node.parent.type == "parameters"
 
 
-def _places(source):
-    """Returns the possible changes by their span in the source: (operator, number of the node, index)."""
+def _find_possible_mutations(source):
+    """Returns all possible mutations of the source code, grouped by the span of text that they change.
+
+    Each mutation is a tuple of the operator, the syntax node's position in the tree walk, and the index of the
+    operator's variant.
+    """
     operators = [_DropCondition(), *(OperatorProvider()[name]() for name in OPERATORS)]
     places = defaultdict(list)
     for number, node in enumerate(ast_nodes(get_ast(source))):
         for operator in operators:
             for index, span in enumerate(operator.mutation_positions(node)):
-                if not _never_runs(node) and not _marks_keywords(node):
+                if not _is_only_for_type_checking(node) and not _is_keyword_only_marker(node):
                     places[span].append((operator, number, index))
     return places
 
 
-def _mutated(source, operator, number, index):
+def _apply_mutation(source, operator, number, index):
     tree = get_ast(source)
-    code = _Replacer(operator, list(ast_nodes(tree))[number], index).walk(tree).get_code()
-    # The library's name is not defined in the module, so that any exception would become a NameError.
+    code = _SingleNodeMutator(operator, list(ast_nodes(tree))[number], index).walk(tree).get_code()
+    # Replace cosmic-ray's placeholder exception class with a built-in class. The placeholder is undefined in the
+    # mutated module, so its `except` clause would turn any exception into a NameError.
     return code.replace("CosmicRayTestingException", "FloatingPointError")
 
 
 def drawn(tree, targets, seed):
-    """Yields mutants in a seeded order. Each place in the code comes once, however many replacements it has.
+    """Yields mutants of files under the folder `tree`, in a random order that `seed` determines.
 
-    `targets` are pairs of a file and a line or None. A single line gets all its replacements.
+    `targets` are pairs of a file's path and a line number or None. For a whole file, each mutable expression gives one
+    mutant, chosen at random. For a single line, all possible mutants are yielded.
     """
     chance, choices = Random(seed), []
     for path, only_line in targets:
         source = (tree / path).read_text()
-        for ((line, _), _), changes in _places(source).items():
+        for ((line, _), _), changes in _find_possible_mutations(source).items():
             if only_line is None:
                 choices.append((path, line, source, chance.choice(changes)))
             elif only_line == line:
                 choices += [(path, line, source, change) for change in changes]
     chance.shuffle(choices)
     for path, line, source, change in choices:
-        yield Mutant(path, line, source, _mutated(source, *change))
+        yield Mutant(path, line, source, _apply_mutation(source, *change))

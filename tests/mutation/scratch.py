@@ -1,4 +1,4 @@
-"""A copy of the tree with an environment of its own, in which mutants are tested."""
+"""A temporary copy of the repository with its own virtual environment, in which mutants are tested."""
 
 import contextlib
 import os
@@ -11,11 +11,12 @@ import sysconfig
 import venv
 from pathlib import Path
 
-# A mutant that loops may also allocate without end.
+# The memory limit for a test process, because a mutant that loops forever may also allocate memory forever.
 MEMORY_BYTES = 4 << 30
-# Seconds in which an interrupted pytest ends the processes of its fixtures.
+# The seconds that pytest gets after SIGINT to stop the processes of its fixtures, before it is killed.
 TEARDOWN_SECONDS = 10
-# To load all installed plugins would double the time of pytest's start.
+# The `-p` options for pytest. Plugins are listed explicitly, because loading all installed plugins would double
+# pytest's startup time.
 PLUGINS = (
     "no:cacheprovider",
     "pytest_trio.plugin",
@@ -26,7 +27,10 @@ PLUGINS = (
 
 
 class Scratch:
-    """Its interpreter finds shoal only in the copy. So do child processes, whatever variables and flags they get."""
+    """A temporary copy of the repository, with a virtual environment that imports shoal only from that copy.
+
+    Child processes of the tests also import the copy, whatever environment variables and flags they get.
+    """
 
     def __init__(self, source, folder):
         self.tree, self.log = folder / "tree", folder / "log"
@@ -36,7 +40,8 @@ class Scratch:
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
         (packages / "shoal").symlink_to(self.tree)
-        # Python reads no .pth files in a folder that is added like this, so the editable installation stays out.
+        # Make the current environment's libraries importable. Python ignores the .pth files inside a folder that is
+        # added this way, so the editable installation of the real shoal stays hidden.
         (packages / "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n")
         script = self._python.with_name("shoal")
         script.write_text(f"#!{self._python}\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n")
@@ -44,6 +49,7 @@ class Scratch:
 
     @contextlib.contextmanager
     def holding(self, mutant):
+        """Writes the mutated file into the copy of the repository, and restores the original when the block ends."""
         self._write(mutant.path, mutant.mutated)
         try:
             yield
@@ -53,27 +59,33 @@ class Scratch:
     def _write(self, path, text):
         file = self.tree / path
         file.write_text(text)
-        for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):  # it counts as fresh by size and second
+        # Delete the cached bytecode. Python would reuse it if the new source had the same size and was written within
+        # the same second.
+        for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
             cached.unlink()
 
     def imports(self, path):
-        """Returns True if this file, or every file of this folder, can be imported."""
+        """Returns True if the Python file at `path`, or every Python file directly in that folder, can be imported."""
         files = [*(self.tree / path).glob("*.py")] or [self.tree / path]
         names = (".".join(("shoal", *file.relative_to(self.tree).with_suffix("").parts)) for file in files)
         return self._run(["-c", f"import {', '.join(names)}"], 60) == 0
 
     def test(self, words, seconds):
-        """Returns the exit code of pytest, or None after `seconds`."""
+        """Runs pytest with these arguments. Returns its exit code, or None if it times out after `seconds`."""
         options = ["-xq", "--tb=short", f"--basetemp={self.log.with_name('t')}", *(f"-p{name}" for name in PLUGINS)]
         return self._run(["-m", "pytest", *options, *words], seconds)
 
-    def _run(self, words, seconds):
+    def _run(self, arguments, seconds):
+        """Runs the copy's Python interpreter with these arguments, and writes its output to the file `self.log`.
+
+        Returns the exit code, or None if the process times out after `seconds`.
+        """
         variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
         variables["PATH"] = os.pathsep.join((str(self._python.parent), os.environ["PATH"]))
         variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
         with self.log.open("w") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            line = [self._python, "-P", *words]
+            line = [self._python, "-P", *arguments]
             self._child = child = subprocess.Popen(line, cwd=self.tree, env=variables, process_group=0, **streams)
         if sys.platform == "linux":
             resource.prlimit(child.pid, resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
@@ -85,7 +97,7 @@ class Scratch:
             self.interrupt()
 
     def interrupt(self):
-        """Ends the running tests, and what they have left in their process group."""
+        """Stops the running pytest with SIGINT, and then kills whatever remains in its process group."""
         if (child := self._child) is not None:
             child.send_signal(signal.SIGINT)
             with contextlib.suppress(subprocess.TimeoutExpired):

@@ -1,6 +1,16 @@
-"""Simulates the machine that a case's `input` describes: its files, programs, NVML and servers.
+"""Simulates a machine for tests of hardware detection: its files, programs, NVML library and HTTP servers.
 
-Other modules load this one by path (see `load` there), because tests do not import each other.
+The machine is described by a dict, such as the `input` of a case in `data/detection.json`. The prefix of a key says
+what it describes:
+
+- `/path` is a file, a directory or a symbolic link.
+- `cmd:COMMAND` is the result of running a program.
+- `call:FUNCTION` is the result of a Python function, such as `os.uname`.
+- `nvml:FUNCTION(ARGUMENTS)` is the result of an NVML function.
+- `http:URL` is the response of a server.
+- `env:NAME` is an environment variable.
+
+Test modules load this file by its path, instead of importing it.
 """
 
 import builtins
@@ -23,41 +33,53 @@ NOW = 1_760_000_000.0
 
 
 def failure(name, path=""):
+    """Returns an `OSError` for an errno, which is given as a number or as a name such as "ENOENT"."""
     number = name if isinstance(name, int) else getattr(errno, name)
     return OSError(number, os.strerror(number), path)
 
 
 class PretendReader:
-    """A small file system with the listed paths and their parents. Follows symbolic links."""
+    """A fake read-only file system, built from a dict that maps absolute paths to their contents.
 
-    def __init__(self, given):
+    Parent directories exist implicitly, and symbolic links are followed.
+    """
+
+    def __init__(self, description):
+        """Builds the file system from the keys of `description` that are absolute paths.
+
+        A value is a file's text, None for a missing file, or a dict with the key "symlink", "dir", "errno" or
+        "bytes_hex".
+        """
         self._links = {}
         self._entries = {}
         self._children = {}
-        paths = [path for path in given if path.startswith("/")]
+        paths = [path for path in description if path.startswith("/")]
+        # Register the symbolic links first, the shallowest first, because other paths may lead through them.
         for path in sorted(paths, key=lambda path: path.count("/")):
-            value = given[path]
+            value = description[path]
             if isinstance(value, Mapping) and "symlink" in value:
-                real = self._real(path, last=False)
+                real = self._resolve_symlinks(path, last=False)
                 self._links[real] = value["symlink"]
                 self._note(real)
         for path in paths:
-            value = given[path]
+            value = description[path]
             if value is None or (isinstance(value, Mapping) and "symlink" in value):
                 continue
-            real = self._real(path)
+            real = self._resolve_symlinks(path)
             self._entries[real] = contents(value)
             self._note(real)
             if isinstance(value, Mapping) and "dir" in value:
                 self._children.setdefault(real, set()).update(value["dir"])
 
     def _note(self, path):
+        """Adds `path` to the listing of its parent directory, and does the same for each of its ancestors."""
         while path != "/":
             parent, _, name = path.rpartition("/")
             path = parent or "/"
             self._children.setdefault(path, set()).add(name)
 
-    def _real(self, path, *, last=True):
+    def _resolve_symlinks(self, path, *, last=True):
+        """Returns the path with its symbolic links resolved. With `last=False`, a final link is not followed."""
         if not self._links:
             return posixpath.normpath(path) if "/." in path or "//" in path else path
         for _ in range(40):
@@ -71,34 +93,35 @@ class PretendReader:
             path = posixpath.normpath(target) + path[len(link) :]
         raise failure("ELOOP", path)
 
-    def _entry(self, path):
-        real = self._real(path)
+    def _look_up_path(self, path):
+        """Returns the resolved path and its content, or raises the `OSError` that is configured for that path."""
+        real = self._resolve_symlinks(path)
         value = self._entries.get(real)
         if isinstance(value, Mapping) and "errno" in value:
             raise failure(value["errno"], path)
         return real, value
 
     def read_text(self, path):
-        real, value = self._entry(path)
+        real, value = self._look_up_path(path)
         if isinstance(value, str):
             return value
         raise failure("EISDIR" if real in self._children else "ENOENT", path)
 
     def listdir(self, path):
-        real, value = self._entry(path)
+        real, value = self._look_up_path(path)
         if real in self._children:
             return sorted(self._children[real])
         raise failure("ENOTDIR" if isinstance(value, str) else "ENOENT", path)
 
     def readlink(self, path):
-        real = self._real(path, last=False)
+        real = self._resolve_symlinks(path, last=False)
         if real in self._links:
             return self._links[real]
         raise failure("EINVAL" if self.exists(path) else "ENOENT", path)
 
     def exists(self, path):
         try:
-            real = self._real(path)
+            real = self._resolve_symlinks(path)
         except OSError:
             return False
         if real in self._entries:
@@ -109,15 +132,25 @@ class PretendReader:
 
 
 class PretendNvml:
-    """An NVML that returns the listed results: plain values, error codes, exceptions of the binding, or bytes."""
+    """A fake of NVIDIA's management library (NVML), whose results come from the `nvml:` keys of a dict.
 
-    def __init__(self, given):
-        self._calls = {key.removeprefix("nvml:"): value for key, value in given.items() if key.startswith("nvml:")}
-        module = given.get("import:pynvml", {})
+    A result is a plain value, an NVML error code, a Python exception, or raw bytes.
+    """
+
+    def __init__(self, description):
+        self._calls = {
+            key.removeprefix("nvml:"): value for key, value in description.items() if key.startswith("nvml:")
+        }
+        module = description.get("import:pynvml", {})
         self._missing = set(module.get("missing", ())) if isinstance(module, Mapping) else set()
         self._absent = module is None or (isinstance(module, Mapping) and "error" in module)
 
     def call(self, name, *arguments, version=None):
+        """Returns or raises the configured result of the NVML function `name` for these arguments.
+
+        If no result is configured, initialisation, shutdown and the lookup of a device get plausible defaults. Other
+        functions fail as not supported.
+        """
         if self._absent:
             raise NvmlFault(LIBRARY_NOT_FOUND)
         if name in self._missing or version in self._missing:
@@ -149,9 +182,9 @@ class PretendNvml:
         return value
 
 
-def machine_of(given):
-    """Derives the machine name of `uname` from the format of /proc/cpuinfo."""
-    cpuinfo = given.get("/proc/cpuinfo")
+def guess_cpu_architecture(description):
+    """Guesses the CPU architecture that `uname -m` would print, from the simulated machine's /proc/cpuinfo."""
+    cpuinfo = description.get("/proc/cpuinfo")
     text = cpuinfo if isinstance(cpuinfo, str) else ""
     for sign, machine in (
         ("CPU implementer", "aarch64"), ("IBM/S390", "s390x"), ("hart", "riscv64"), ("\nisa\t", "riscv64"),
@@ -162,29 +195,33 @@ def machine_of(given):
     return "x86_64"
 
 
-def online_of(given):
-    online = given.get(ONLINE)
-    found = parse_range_list(online) if isinstance(online, str) else None
-    if found:
-        return found
-    cpuinfo = given.get("/proc/cpuinfo")
+def read_online_cpus(description):
+    """Returns the numbers of the simulated machine's online CPUs, from sysfs or else /proc/cpuinfo, or else CPU 0."""
+    online = description.get(ONLINE)
+    cpus = parse_range_list(online) if isinstance(online, str) else None
+    if cpus:
+        return cpus
+    cpuinfo = description.get("/proc/cpuinfo")
     numbers = re.findall(r"^processor\s*:?\s*([0-9]+)", cpuinfo if isinstance(cpuinfo, str) else "", re.MULTILINE)
     return frozenset(map(int, numbers)) or frozenset({0})
 
 
 def contents(value):
-    """Returns the listed content of a path. Bytes are decoded as the real reader does."""
+    """Returns the content of a simulated file. Hex-encoded bytes are decoded as UTF-8, as the real file reader does."""
     if isinstance(value, Mapping) and "bytes_hex" in value:
         return bytes.fromhex(value["bytes_hex"]).decode("utf-8", "replace")
     return value
 
 
-def called(given, *names):
-    """Returns or raises the result of the first call that is listed. Raises LookupError when none is."""
+def called(description, *names):
+    """Returns or raises the result that the machine's description gives for a function, under the key `call:NAME`.
+
+    The first of `names` that has such a key is used. Raises LookupError if none has.
+    """
     for name in names:
         key = f"call:{name}"
-        if key in given:
-            value = given[key]
+        if key in description:
+            value = description[key]
             if isinstance(value, Mapping) and "errno" in value:
                 raise failure(value["errno"])
             if isinstance(value, Mapping) and "raises" in value:
@@ -194,10 +231,16 @@ def called(given, *names):
 
 
 class Pretend:
-    """The file reader and the facades of one case."""
+    """A simulated machine for hardware detection, built from a dict of its files and system call results.
+
+    `reader` is the fake file system. `facades` has fakes of all other system interfaces, such as NVML and running
+    programs.
+    """
 
     def __init__(self, given):
+        """Builds the fakes from `given`, the dict that describes the machine."""
         self.given = dict(given)
+        # Create a file for each program that has a configured result, so that detection finds the program installed.
         for key in given:
             if key.startswith("cmd:") and not key.startswith("cmd:nvidia-smi --query"):
                 program = key[4:].split()[0]
@@ -211,7 +254,7 @@ class Pretend:
             nvml=PretendNvml(self.given),
             http=self._http,
             run=self._run,
-            status=self._status,
+            status=self._fake_stat,
             disk_usage=self._disk_usage,
             open_for_write=self._open_for_write,
             wall_clock=self._wall_clock,
@@ -220,77 +263,77 @@ class Pretend:
 
     def _uname(self):
         try:
-            found = called(self.given, "os.uname", "platform.uname", "uname")
+            uname = called(self.given, "os.uname", "platform.uname", "uname")
         except LookupError:
-            found = self.given.get("uname", self.given.get("cmd:uname -m", {}))
-        if isinstance(found, str):
-            found = {"machine": found.strip()}
-        if isinstance(found, list):
-            found = dict(zip(("sysname", "nodename", "release", "version", "machine"), found, strict=False))
-        machine = self.given.get("call:platform.machine") or found.get("machine") or machine_of(self.given)
-        return Uname(found.get("sysname", "Linux"), found.get("nodename", ""), found.get("release", ""), machine)
+            uname = self.given.get("uname", self.given.get("cmd:uname -m", {}))
+        if isinstance(uname, str):
+            uname = {"machine": uname.strip()}
+        if isinstance(uname, list):
+            uname = dict(zip(("sysname", "nodename", "release", "version", "machine"), uname, strict=False))
+        machine = self.given.get("call:platform.machine") or uname.get("machine") or guess_cpu_architecture(self.given)
+        return Uname(uname.get("sysname", "Linux"), uname.get("nodename", ""), uname.get("release", ""), machine)
 
     def _affinity(self):
         try:
             return called(self.given, "os.sched_getaffinity", "os.sched_getaffinity(0)")
         except LookupError:
-            return online_of(self.given)
+            return read_online_cpus(self.given)
 
     def _cpu_count(self):
         try:
             return called(self.given, "os.cpu_count", "os.sysconf(SC_NPROCESSORS_ONLN)")
         except LookupError:
-            return len(online_of(self.given))
+            return len(read_online_cpus(self.given))
 
     def _http(self, url):
-        answer = self.given.get(f"http:GET {url}", self.given.get(f"http:{url}", {"error": "ECONNREFUSED"}))
-        if "error" in answer:
-            raise failure(answer["error"] if hasattr(errno, answer["error"]) else "ETIMEDOUT")
-        body = answer.get("json")
-        if body is None and "body" in answer:
+        response = self.given.get(f"http:GET {url}", self.given.get(f"http:{url}", {"error": "ECONNREFUSED"}))
+        if "error" in response:
+            raise failure(response["error"] if hasattr(errno, response["error"]) else "ETIMEDOUT")
+        body = response.get("json")
+        if body is None and "body" in response:
             try:
-                body = json.loads(answer["body"])
+                body = json.loads(response["body"])
             except ValueError:
                 body = None
-        return HttpAnswer(status=answer["status"], json=body)
+        return HttpAnswer(status=response["status"], json=body)
 
     def _run(self, argv, **limits):
         name = argv[0].rpartition("/")[2]
         lines = (" ".join([program, *argv[1:]]) for program in (name, argv[0]))
-        answer = next((self.given[f"cmd:{line}"] for line in lines if f"cmd:{line}" in self.given), {"errno": "ENOENT"})
-        if isinstance(answer, str):
-            return ProgramAnswer(code=0, output=answer)
-        if "errno" in answer or "error" in answer:
-            raise failure(answer.get("errno") or answer["error"])
-        if answer.get("timeout"):
+        result = next((self.given[f"cmd:{line}"] for line in lines if f"cmd:{line}" in self.given), {"errno": "ENOENT"})
+        if isinstance(result, str):
+            return ProgramAnswer(code=0, output=result)
+        if "errno" in result or "error" in result:
+            raise failure(result.get("errno") or result["error"])
+        if result.get("timeout"):
             raise TimeoutError("did not end in time")
-        output = answer.get("output", answer.get("stdout", ""))
-        return ProgramAnswer(code=answer.get("code", 0), output=output, errors=answer.get("stderr", ""))
+        output = result.get("output", result.get("stdout", ""))
+        return ProgramAnswer(code=result.get("code", 0), output=output, errors=result.get("stderr", ""))
 
-    def _status(self, path):
+    def _fake_stat(self, path):
         try:
-            found = called(self.given, f"os.stat({path})", f"os.lstat({path})")
+            stat = called(self.given, f"os.stat({path})", f"os.lstat({path})")
         except LookupError:
             if not self.reader.exists(path):
                 raise failure("ENOENT", path) from None
-            found = {}
+            stat = {}
         value = self.given.get(path)
         return FileStatus(
-            uid=found.get("uid", 0),
-            mode=found.get("mode", 0o100644 if isinstance(value, str) else 0o040755),
+            uid=stat.get("uid", 0),
+            mode=stat.get("mode", 0o100644 if isinstance(value, str) else 0o040755),
         )
 
     def _disk_usage(self, path):
         try:
-            found = called(self.given, f"shutil.disk_usage({path})", f"os.statvfs({path})")
+            usage = called(self.given, f"shutil.disk_usage({path})", f"os.statvfs({path})")
         except LookupError:
             raise failure("ENOENT", path) from None
-        if isinstance(found, list):
-            found = {"total": found[0], "free": found[-1]}
-        if "f_blocks" in found:
-            block = found.get("f_frsize", 4096)
-            found = {"total": found["f_blocks"] * block, "free": found.get("f_bavail", 0) * block}
-        return DiskUsage(total=found["total"], free=found["free"])
+        if isinstance(usage, list):
+            usage = {"total": usage[0], "free": usage[-1]}
+        if "f_blocks" in usage:
+            block = usage.get("f_frsize", 4096)
+            usage = {"total": usage["f_blocks"] * block, "free": usage.get("f_bavail", 0) * block}
+        return DiskUsage(total=usage["total"], free=usage["free"])
 
     def _open_for_write(self, path):
         allowed = next((self.given[key] for key in self.given if key.startswith(f"call:os.access({path}")), None)

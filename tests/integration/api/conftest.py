@@ -3,7 +3,7 @@ import pytest
 
 @pytest.fixture
 def answer(connect):
-    """Makes one call on a new connection. Returns its answer or its error."""
+    """Returns an async function that makes one API call on a new connection, and returns the result or the error."""
 
     async def answer(call, **args):
         async with connect() as wire:

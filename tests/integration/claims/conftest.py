@@ -1,3 +1,5 @@
+"""The fixture `open_lab`, which runs a small cluster of real agents inside the test's process."""
+
 import base64
 import contextlib
 import functools
@@ -10,12 +12,17 @@ from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
 from shoal.gossip.values.address import address_text
 
-# Seconds for one test on a loaded machine. Its agents share one thread, and the largest need 10 s of CPU time.
+# The timeout in seconds for one test on a loaded machine. All agents of a test share one thread, and the largest tests
+# need 10 s of CPU time.
 PATIENCE = 240
 
 
 class Lab:
-    """Agents in one process, which call each other on loopback. `lab[name]` is the embedded agent."""
+    """A test cluster of real agents that run in this process and communicate over loopback.
+
+    `lab[name]` returns the agent with that node name. With `has_key`, the agents encrypt their gossip with a shared
+    key.
+    """
 
     def __init__(self, nursery, folder, *, has_key=False):
         self._nursery, self.folder = nursery, folder
@@ -29,7 +36,11 @@ class Lab:
         return self._agents[name]
 
     async def add(self, name, gpus=0, *, known=True, rack=None, **tables):
-        """Starts a node with 8 CPUs, 64 GiB and GPUs of 24 GiB. `known`: waits until all nodes know each other."""
+        """Starts a new node with 8 CPUs, 64 GiB of memory and `gpus` GPUs of 24 GiB each. Returns its agent.
+
+        If `known` is true, waits until all nodes know each other. `rack` sets the node's label "rack". Further keywords
+        are sections of the agent's configuration.
+        """
         labels = {"os": "linux", "ram_mb": 65536, "cpu_count": 8, "cpu_usable_milli": 8000}
         labels |= {"gpu_nvidia": True, "gpu_count": gpus, "gpu_vram_mb": 24576} if gpus else {}
         labels |= {} if rack is None else {"rack": rack}
@@ -37,6 +48,10 @@ class Lab:
         return await self.start(name, known=known)
 
     async def start(self, name, *, known=True):
+        """Starts or restarts the agent of a node that `add` has configured, and returns the agent.
+
+        If `known` is true, waits until all nodes know each other.
+        """
         tables = dict(self._tables[name])
         seeds = [address_text(agent.address) for agent in self._agents.values()]
         node = {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False}
@@ -49,10 +64,11 @@ class Lab:
         }
         self._agents[name] = await self._nursery.start(self._run, name, Config.of(config))
         if known:
-            await self.until(self._all_know_each_other)
+            await self.until(self._do_all_agents_know_each_other)
         return self[name]
 
-    def _all_know_each_other(self):
+    def _do_all_agents_know_each_other(self):
+        """Returns True if every agent has the labels and load measurements of every running agent."""
         tokens = {agent.token for agent in self._agents.values()}
         return all(
             tokens <= {(node.node_id, node.generation) for node in agent.view if node.capabilities and node.vitals}
@@ -67,25 +83,34 @@ class Lab:
         stopped.set()
 
     async def stop(self, name):
-        """Ends an agent without a leave, so that the others only notice its silence."""
+        """Stops an agent without announcing its departure, so that the other nodes see it as a crash."""
         del self._agents[name]
         stop, stopped = self._stops.pop(name)
         stop.set()
         await stopped.wait()
 
     async def call(self, name, call, /, **arguments):
+        """Runs the API call named `call` on the agent of the node `name`, and returns the result."""
         return await self[name]._run_command(call, arguments)
 
     def books(self, name):
+        """Returns the `ClaimManager` of the named node, which holds the node's granted claims and its wait queue."""
         return self[name]._handle.claims
 
     def held(self):
-        """Returns the ids of the claims by the name of their node, from the ledgers themselves."""
+        """Returns the ids of the claims that each node has granted, by node name. Nodes without claims are omitted.
+
+        The ids come from each node's own accounting, not from gossip.
+        """
         held = {name: [claim.claim_id for claim in self.books(name).ledger] for name in self._agents}
         return {name: ids for name, ids in held.items() if ids}
 
     def waiting(self):
-        """Returns the ids of the waiters whose wait group has a ticket at some node, and those that tickets name."""
+        """Returns the claim ids of all requests that are waiting for resources in some node's wait queue.
+
+        Identical requests share one queue entry, and all of their ids are returned. A leftover queue entry that no
+        request uses any more also contributes its claim id.
+        """
         tickets = [ticket.request for name in self._agents for ticket in self.books(name).wait_queue]
         groups = {ticket.ticket for ticket in tickets}
         waiters = [
@@ -96,11 +121,15 @@ class Lab:
         return {each.claim_id for each in (*placed, *left_behind)}
 
     async def until(self, holds):
-        while not holds():  # noqa: ASYNC110 - the agents have no event for it
+        """Polls until the function `holds` returns true. It has no timeout of its own."""
+        while not holds():  # noqa: ASYNC110 - the agents have no event to wait on
             await trio.sleep(0.005)
 
     async def until_empty(self):
-        """Waits until no claim and no ticket is left. Fails before a ticket or a tentative claim could expire."""
+        """Waits until no node has a claim or a wait queue entry.
+
+        Fails after 5 s, which is too soon for a leaked queue entry or an unconfirmed claim to expire by itself.
+        """
         with trio.move_on_after(5):
             await self.until(lambda: not self.held() and not self.waiting())
         assert (self.held(), self.waiting()) == ({}, set())
@@ -108,7 +137,11 @@ class Lab:
 
 @pytest.fixture
 def open_lab(tmp_path):
-    """Opens a lab whose nodes are given as name=number of GPUs."""
+    """Returns a function that starts a test cluster for `async with`, such as `open_lab(a=0, b=2)`.
+
+    Each keyword gives a node's name and its number of GPUs, except that `has_key=True` encrypts the gossip. The test
+    fails if any agent logs an error.
+    """
 
     @contextlib.asynccontextmanager
     async def open_lab(*, has_key=False, **nodes):

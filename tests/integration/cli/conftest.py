@@ -7,13 +7,19 @@ from tests.deadlines import PATIENCE
 
 @pytest.fixture(autouse=True)
 def _in_empty_directory(tmp_path, monkeypatch):
-    """Commands take a word for a file if it exists, and `pip install .` leaves a folder `build` in the clone."""
+    """Runs each test in an empty directory, so that no command mistakes an argument for the name of a local file.
+
+    For example, `pip install .` leaves a folder named `build` in the repository.
+    """
     monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
 def shoal(serving, socket_path, capsys):
-    """Runs a command line in a thread. Returns (exit code, standard output, standard error)."""
+    """Returns an async function that runs a `shoal` command in a thread, against the API of a fake agent.
+
+    The function takes the command's arguments, and returns (exit code, standard output, standard error).
+    """
 
     async def shoal(*arguments):
         def run():

@@ -1,4 +1,4 @@
-"""Runs the agents of a cluster in threads, with a handle of each kind on the first one."""
+"""Runs the agents of a test cluster in threads, and connects every type of client to the first agent."""
 
 import asyncio
 import contextlib
@@ -14,6 +14,10 @@ from tests.integration.conditions.judge import SETTINGS
 
 
 def agent_thread(directory, name, labels, seeds=()):
+    """Returns an unstarted `AgentThread` with this node name and these labels, and with its socket in `directory`.
+
+    `seeds` are running agents through which the new agent joins the cluster.
+    """
     tables = defaultdict(dict, labels=labels, detect={"enabled": False}, node={"name": name, "leave_on_stop": False})
     tables["gossip"] = {"bind": "127.0.0.1:0", "seeds": [agent.show().addr for agent in seeds]}
     tables["api"] = {"socket": str(directory / f"{name}.sock"), "group": "no-such-group"}
@@ -24,7 +28,17 @@ def agent_thread(directory, name, labels, seeds=()):
 
 @contextlib.contextmanager
 def running_cluster(directory, labels_by_name):
-    structlog.reset_defaults()  # after another test's `capture_logs`, the agents would log into the commands' JSON
+    """Runs one agent for each node in `labels_by_name`, and yields a namespace with clients of the first agent.
+
+    - `directory` is the folder of the agents' sockets.
+    - `client` is a blocking client.
+    - `handles` maps the name of each type of client to an instance.
+    - `nodes` has the cluster's nodes in each of the three formats that the placement library accepts.
+    - `finished(result)` runs `result` if it is a coroutine, and returns the value.
+    """
+    # Reset the logging configuration. After another test has used `capture_logs`, the agents would otherwise log into
+    # the JSON output of the commands under test.
+    structlog.reset_defaults()
     with contextlib.ExitStack() as stack:
         agents = []
         for name, labels in labels_by_name.items():

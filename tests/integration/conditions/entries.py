@@ -1,4 +1,8 @@
-"""The entry points that choose nodes. Each makes its call with a condition's arguments, and returns an `Outcome`."""
+"""Adapters for every entry point of shoal that chooses nodes: functions, methods, API calls and commands.
+
+`ENTRIES` lists the adapters. Each adapter takes the running `cluster` of `agents.py` and the `arguments` of a test
+condition from `ways.py`. It calls its entry point, and returns an `Outcome` with the chosen nodes and the warnings.
+"""
 
 import contextlib
 import functools
@@ -28,7 +32,12 @@ AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
 
 
 class Entry(NamedTuple):
-    """`takes`: the keys of `Condition.given` that `call` can pass on. `accepts`: a further test of a condition."""
+    """A function, method, API call or command of shoal that chooses nodes, and how a test calls it.
+
+    `call(cluster, arguments)` returns the chosen nodes and the warnings. `takes` names the arguments that `call`
+    supports. `needs_amount` is true if the request must ask for some resource, such as CPUs. `accepts(condition)`
+    returns False for any further test conditions that this entry point does not support.
+    """
 
     name: str
     takes: tuple[str, ...]
@@ -42,37 +51,42 @@ def names(nodes):
 
 
 def is_plain(condition):
-    """Returns True if JSON can carry the condition."""
+    """Returns True if all arguments of the test condition are strings, integers or dicts, which JSON can carry."""
     return all(isinstance(value, str | int | dict) for value in condition.given.values())
 
 
-def has_one_subject(condition):
+def lacks_task_or_requirement(condition):
+    """Returns False if the test condition passes both the arguments `task` and `require`."""
     return not {"task", "require"} <= set(condition.given)
 
 
-def with_count(given):
-    """A query has the option `count` in place of copies."""
-    given = dict(given)
-    if "copies" in given:
-        given["options"] = {**given.get("options", {}), "count": given.pop("copies")}
-    return given
+def move_copies_to_count_option(arguments):
+    """Returns a copy of the arguments with `copies` moved to `options["count"]`, which is where queries take it."""
+    arguments = dict(arguments)
+    if "copies" in arguments:
+        arguments["options"] = {**arguments.get("options", {}), "count": arguments.pop("copies")}
+    return arguments
 
 
-# The library
+# Adapters for the functions of the library `shoal.placement`.
 
 
-def by_library(function, source, cluster, given):
-    given = with_count(given)
+def call_library_function(function, source, cluster, arguments):
+    """Calls a function of `shoal.placement` on the cluster's nodes, and returns the chosen nodes and warnings.
+
+    `source` selects the format in which the nodes are passed: "view", "records" or "members".
+    """
+    arguments = move_copies_to_count_option(arguments)
     nodes = cluster.nodes[source]
-    subject = given.pop("task", given.pop("require", ""))
+    subject = arguments.pop("task", arguments.pop("require", ""))
     for name, parse in (("options", options_from_map), ("policy", policy_from_map)):
-        if isinstance(given.get(name), dict):
-            given[name] = parse(given[name], name)
+        if isinstance(arguments.get(name), dict):
+            arguments[name] = parse(arguments[name], name)
     if "now" in inspect.signature(function).parameters:
-        given["now"] = 0.0
+        arguments["now"] = 0.0
     if function is placement.reasons_against:
         return Outcome([node.name for node in nodes if not function(node, subject)], None)
-    match result := function(nodes, subject, **given):
+    match result := function(nodes, subject, **arguments):
         case placement.Decision():
             return Outcome(names(result.chosen), result.warnings)
         case placement.Explanation():
@@ -82,12 +96,16 @@ def by_library(function, source, cluster, given):
     return Outcome(names(result.nodes))
 
 
-def needs_no_claims(condition):
-    """For the other conditions, the library refuses a client's nodes."""
+def can_run_on_client_nodes(condition):
+    """Returns True if the placement library can evaluate the test condition on nodes from `Client.members()`.
+
+    The library refuses such nodes for conditions that depend on how much of their resources is claimed.
+    """
     return condition.way not in ("amount of a Task", "amount in a field", "model of a map")
 
 
 def library():
+    """Yields an entry point for each node-choosing function of `shoal.placement`, with each format of the nodes."""
     takes = {
         **dict.fromkeys(("select_best_node", "filter_candidates", "reasons_against"), ("task",)),
         **dict.fromkeys(("place", "explain_placement"), ("task", "options", "copies", "policy")),
@@ -95,17 +113,21 @@ def library():
     }
     for name, arguments in takes.items():
         for source in ("view", "records", "members"):
-            call = functools.partial(by_library, getattr(placement, name), source)
+            call = functools.partial(call_library_function, getattr(placement, name), source)
             entry = Entry(f"library {name} of {source}", arguments, call)
-            yield entry._replace(accepts=needs_no_claims) if source == "members" else entry
+            yield entry._replace(accepts=can_run_on_client_nodes) if source == "members" else entry
 
 
-# Python's clients
+# Adapters for the methods of the Python clients.
 
 
-def by_query(method, handle, cluster, given):
-    result = cluster.finished(getattr(cluster.handles[handle], method)(**with_count(given)))
-    is_replaced = isinstance(given.get("task"), placement.Task) and not set(AMOUNTS).isdisjoint(given)
+def call_query_method(method, handle, cluster, arguments):
+    """Calls a read-only client method, such as `find` or `place`, and returns the chosen nodes and the warnings.
+
+    `method` is the method's name, and `handle` names the type of client, such as "aio".
+    """
+    result = cluster.finished(getattr(cluster.handles[handle], method)(**move_copies_to_count_option(arguments)))
+    is_replaced = isinstance(arguments.get("task"), placement.Task) and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
         decision = placement.select_best_node(cluster.nodes["members"], result)
         return Outcome(names(decision.chosen), None if is_replaced else decision.warnings)
@@ -114,58 +136,69 @@ def by_query(method, handle, cluster, given):
     return Outcome(names(getattr(result, "nodes", result)), getattr(result, "warnings", ()))
 
 
-def held(cluster, block):
-    """Returns the value of a `with` or an `async with`."""
+def held(cluster, context_manager):
+    """Enters and immediately exits a sync or async context manager, and returns the value that it yielded."""
 
     async def entered():
-        async with block as value:
+        async with context_manager as value:
             return value
 
-    if not hasattr(block, "__enter__"):
+    if not hasattr(context_manager, "__enter__"):
         return cluster.finished(entered())
-    with block as value:
+    with context_manager as value:
         return value
 
 
-def by_reserve(method, handle, cluster, given):
+def call_reserve_method(method, handle, cluster, arguments):
+    """Reserves resources and releases them again. Returns the nodes that granted them, and the warnings.
+
+    `method` is "reserve" or "reserve_group", and `handle` names the type of client, such as "aio".
+    """
     shoal = cluster.handles[handle]
     try:
         if method == "reserve":
-            claims = [held(cluster, shoal.reserve(**given))]
+            claims = [held(cluster, shoal.reserve(**arguments))]
         else:
-            claims = held(cluster, shoal.reserve_group(**{"copies": 1, **given}))
+            claims = held(cluster, shoal.reserve_group(**{"copies": 1, **arguments}))
     except NotReserved:
         return Outcome([])
     return Outcome([claim.node for claim in claims], claims[0].warnings)
 
 
-def by_claim(cluster, given):
-    claim = cluster.client.claim(new_id(), **given)
-    return outcome_of(cluster, {**claim, "warnings": claim.warnings})
+def call_claim_method(cluster, arguments):
+    claim = cluster.client.claim(new_id(), **arguments)
+    return read_outcome_and_release_claims(cluster, {**claim, "warnings": claim.warnings})
 
 
-def by_hold(cluster, given):
-    claim = held(cluster, cluster.client.hold(new_id(), **given))
+def call_hold_method(cluster, arguments):
+    claim = held(cluster, cluster.client.hold(new_id(), **arguments))
     return Outcome([claim.node] if claim.granted else [], claim.warnings)
 
 
-def by_place_claim(cluster, given):
-    return outcome_of(cluster, cluster.client.place_claim(claim_id=new_id(), **{"task": "", **given}))
+def call_place_claim_method(cluster, arguments):
+    return read_outcome_and_release_claims(
+        cluster, cluster.client.place_claim(claim_id=new_id(), **{"task": "", **arguments})
+    )
 
 
-def by_claiming_place(cluster, given):
-    decision = cluster.client.place(claim=True, **given)
-    return outcome_of(cluster, {"claim": decision.claim, "warnings": decision.warnings})
+def call_place_method_with_claim(cluster, arguments):
+    decision = cluster.client.place(claim=True, **arguments)
+    return read_outcome_and_release_claims(cluster, {"claim": decision.claim, "warnings": decision.warnings})
 
 
-def on_each_node(call, cluster, given):
-    """Names each open node in turn. To name the node that has `only_for` would be to ask for it."""
+def call_for_each_node(call, cluster, arguments):
+    """Runs the adapter `call` once for each node, with that node as its `node` argument, and merges the results.
+
+    The node "nas" is skipped. It accepts only work that explicitly asks for it, and naming the node would count as
+    asking.
+    """
     nodes = [node for node in LABELS if node != "nas"]
-    outcomes = [call(cluster, {**given, "node": node}) for node in nodes]
+    outcomes = [call(cluster, {**arguments, "node": node}) for node in nodes]
     return Outcome([name for outcome in outcomes for name in outcome.names], outcomes[0].warnings)
 
 
 def clients():
+    """Yields an entry point for each client method that chooses nodes, on the types of client that are tested."""
     finding = ("require", "options", "copies", *AMOUNTS)
     placing = (*finding, "task", "policy")
     reserving = ("require", "options", "task", "node", "model", *AMOUNTS)
@@ -176,53 +209,60 @@ def clients():
             ("place", placing),
             ("situation", placing),
         ):
-            yield Entry(f"method {method} of {handle}", takes, functools.partial(by_query, method, handle))
-        explain = functools.partial(by_query, "explain", handle)
-        yield Entry(f"method explain of {handle}", (*finding, "task"), explain, accepts=has_one_subject)
+            yield Entry(f"method {method} of {handle}", takes, functools.partial(call_query_method, method, handle))
+        explain = functools.partial(call_query_method, "explain", handle)
+        yield Entry(f"method explain of {handle}", (*finding, "task"), explain, accepts=lacks_task_or_requirement)
     for handle in ("client", "aio", "embedded"):
         for method, takes in (("reserve", reserving), ("reserve_group", (*reserving, "copies", "strategy"))):
-            call = functools.partial(by_reserve, method, handle)
+            call = functools.partial(call_reserve_method, method, handle)
             yield Entry(f"method {method} of {handle}", takes, call, needs_amount=True)
-    for method, call in (("claim", by_claim), ("hold", by_hold)):
-        on_each = functools.partial(on_each_node, call)
+    for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
+        on_each = functools.partial(call_for_each_node, call)
         yield Entry(
             f"method {method}", ("require", *AMOUNTS), on_each, needs_amount=True, accepts=lambda it: not it.asks
         )
-    for method, call in (("place_claim", by_place_claim), ("place with claim", by_claiming_place)):
+    for method, call in (("place_claim", call_place_claim_method), ("place with claim", call_place_method_with_claim)):
         yield Entry(f"method {method}", ("require", "options", "task", "policy", *AMOUNTS), call)
 
 
-# The agent's calls, which HTTP shares, and the commands
+# Adapters for the agent's API calls, which are the same over HTTP, and for the command line.
 
 
 def new_id():
     return secrets.token_hex(8)
 
 
-def outcome_of(cluster, answer):
-    """Reads the answer of any call, and releases its claims."""
-    explanation = answer.get("explanation") or {}
-    if {"claims", "claim", "granted"}.isdisjoint(answer):
-        rows = answer.get("nodes", explanation.get("chosen", ()))
+def read_outcome_and_release_claims(cluster, response):
+    """Returns the chosen nodes and the warnings in an API response, and releases any claims that the call obtained."""
+    explanation = response.get("explanation") or {}
+    if {"claims", "claim", "granted"}.isdisjoint(response):
+        rows = response.get("nodes", explanation.get("chosen", ()))
     else:
-        rows = [row for row in answer.get("claims", [answer.get("claim", answer)]) if row and row.get("granted", True)]
+        rows = [
+            row for row in response.get("claims", [response.get("claim", response)]) if row and row.get("granted", True)
+        ]
         for row in rows:
             cluster.client.release(row["claim_id"], node=row["node_id"])
-    return Outcome([row["name"] for row in rows], [*answer.get("warnings", ()), *explanation.get("hints", ())])
+    return Outcome([row["name"] for row in rows], [*response.get("warnings", ()), *explanation.get("hints", ())])
 
 
-def by_call(name, cluster, given):
-    args = {"claim_id": new_id(), **given} if name == "reserve" else with_count(given)
+def make_api_call(name, cluster, arguments):
+    """Makes the API call `name` on the agent's socket, and returns the chosen nodes and the warnings."""
+    args = {"claim_id": new_id(), **arguments} if name == "reserve" else move_copies_to_count_option(arguments)
     if "require" in args:
         args["requirement"] = args.pop("require")
     if name == "place":
         args.setdefault("task", "")
-    return outcome_of(cluster, cluster.client.call(name, args))
+    return read_outcome_and_release_claims(cluster, cluster.client.call(name, args))
 
 
-def flags_of(cluster, given, copies_flag="--copies"):
+def flags_of(cluster, arguments, copies_flag="--copies"):
+    """Converts the keyword arguments of a request to the equivalent command-line arguments of `shoal`.
+
+    `copies_flag` is the flag with which the command takes the number of copies.
+    """
     words = ["--socket", cluster.client.socket_path]
-    for name, value in given.items():
+    for name, value in arguments.items():
         if name == "task":
             file = cluster.directory / "task.json"
             file.write_text(json.dumps(value))
@@ -239,51 +279,68 @@ def flags_of(cluster, given, copies_flag="--copies"):
     return words
 
 
-def by_command(command, cluster, given):
+def run_shoal_command(command, cluster, arguments):
+    """Runs a `shoal` command with JSON output, and returns the chosen nodes and the warnings."""
     if command == "place":
-        given = {"task": "compile", **given}
-    words = flags_of(cluster, given, "--copies" if command.startswith("claim") else "--count")
+        arguments = {"task": "compile", **arguments}
+    words = flags_of(cluster, arguments, "--copies" if command.startswith("claim") else "--count")
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         main([*command.split(), "-o", "json", *words])
-    answer = json.loads(printed.getvalue())
-    assert answer.get("error", {}).get("kind") in (None, "no-match", "refused"), answer
-    return outcome_of(cluster, answer)
+    response = json.loads(printed.getvalue())
+    assert response.get("error", {}).get("kind") in (None, "no-match", "refused"), response
+    return read_outcome_and_release_claims(cluster, response)
 
 
-def has_flags(condition):
-    """A flag replaces the requirement of a file, which the tests of the commands cover."""
+def can_be_given_as_flags(condition):
+    """Returns True if the test condition can be passed to a command as flags.
+
+    A task's own requirement cannot be combined with `--require`, because the flag replaces the requirement in the task
+    file. The command line's own tests cover that replacement.
+    """
     return is_plain(condition) and condition.way != "the task's beside require"
 
 
-def has_job_rules(condition):
+def can_be_given_to_job(condition):
+    """Returns True if a job can be given the test condition: its arguments fit in JSON, and include no `fallbacks`."""
     return is_plain(condition) and "fallbacks" not in condition.given.get("options", ())
 
 
-def calls_and_commands():
+def api_and_command_entry_points():
+    """Yields an entry point for each API call and each `shoal` command that chooses nodes without running a job."""
     usual = ("options", "copies", *AMOUNTS)
     for name, more in (("find", ("require", "selector")), ("place", ("task", "policy")), ("explain", ("require",))):
-        yield Entry(f"call {name}", (*usual, *more), functools.partial(by_call, name), accepts=is_plain)
+        yield Entry(f"call {name}", (*usual, *more), functools.partial(make_api_call, name), accepts=is_plain)
     takes = (*usual, "require", "task", "policy", "node", "strategy")
-    yield Entry("call reserve", takes, functools.partial(by_call, "reserve"), needs_amount=True, accepts=is_plain)
+    yield Entry("call reserve", takes, functools.partial(make_api_call, "reserve"), needs_amount=True, accepts=is_plain)
     for name, more in (("find", ("selector",)), ("place", ("task", "policy", "model")), ("explain lab", ("model",))):
         yield Entry(
-            f"command {name}", (*usual, "require", *more), functools.partial(by_command, name), accepts=has_flags
+            f"command {name}",
+            (*usual, "require", *more),
+            functools.partial(run_shoal_command, name),
+            accepts=can_be_given_as_flags,
         )
-    claim = functools.partial(by_command, "claim --anywhere")
+    claim = functools.partial(run_shoal_command, "claim --anywhere")
     yield Entry(
-        "command claim", (*usual, "require", "model", "strategy"), claim, needs_amount=True, accepts=has_job_rules
+        "command claim", (*usual, "require", "model", "strategy"), claim, needs_amount=True, accepts=can_be_given_to_job
     )
 
 
-# Jobs and workers
+# Adapters for submitting jobs and for supervising workers.
 
 
 class Composed(BaseException):
-    """Stops a job before it needs a queue or ssh. Its argument is the job's `JobSpec`."""
+    """Raised by a mock to abort a job's submission before it needs a job queue or ssh.
+
+    The exception's argument is the `JobSpec` that would have been submitted.
+    """
 
 
-def by_job(kind, cluster, given):
-    """Lets shoal compose the job, and sends its request to the agent as a queue would."""
+def reserve_nodes_for_job(kind, cluster, request_arguments):
+    """Returns the nodes that a job would get, and the warnings, without running the job.
+
+    `kind` is "function submit", "command submit" or "command exec". The submission is intercepted once shoal has built
+    the job's specification. The job's resource request is then sent to the agent, as the job queue would send it.
+    """
 
     def stop(*arguments):
         specs = (getattr(argument, "spec", argument) for argument in arguments)
@@ -296,38 +353,43 @@ def by_job(kind, cluster, given):
         mock.patch("threading.stack_size"),
         pytest.raises(Composed) as composed,
     ):
-        start_job(kind, cluster, given)
+        start_job(kind, cluster, request_arguments)
     request = build_reserve_call_arguments(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
-    return outcome_of(cluster, cluster.client.call("reserve", request | {"claim_id": new_id()}))
+    return read_outcome_and_release_claims(cluster, cluster.client.call("reserve", request | {"claim_id": new_id()}))
 
 
-def start_job(kind, cluster, given):
+def start_job(kind, cluster, arguments):
     if kind == "function submit":
-        submit(["true"], socket_path=cluster.client.socket_path, **given)
+        submit(["true"], socket_path=cluster.client.socket_path, **arguments)
     else:
-        main([kind.split()[1], *flags_of(cluster, given), "--", "true"])
+        main([kind.split()[1], *flags_of(cluster, arguments), "--", "true"])
 
 
-def by_supervisor(cluster, given):
-    given = dict(given)
-    count = given.pop("copies", 1)
+def run_supervisor(cluster, arguments):
+    """Runs a supervisor with a fake function for starting workers, and returns the nodes that it chooses for them."""
+    arguments = dict(arguments)
+    count = arguments.pop("copies", 1)
     starts = queue.Queue()
-    with cluster.client.supervise(f"w{new_id()}", count=count, start=lambda node, **_: starts.put(node), **given):
+    with cluster.client.supervise(f"w{new_id()}", count=count, start=lambda node, **_: starts.put(node), **arguments):
         nodes = [starts.get(timeout=PATIENCE) for _ in range(count)]
     return Outcome(nodes if all(nodes) else [])
 
 
 def can_be_supervised(condition):
-    """Without a suitable node, a supervisor only waits."""
-    return has_job_rules(condition) and condition.can_hold and "same" not in condition.given.get("options", ())
+    """Returns True if the test condition can be tried on a supervisor of workers.
+
+    Some node must satisfy the condition, because a supervisor without a suitable node keeps waiting and gives no
+    result.
+    """
+    return can_be_given_to_job(condition) and condition.can_hold and "same" not in condition.given.get("options", ())
 
 
 def jobs():
     takes = ("require", "node", "options", "copies", *AMOUNTS)
     for kind in ("function submit", "command submit", "command exec"):
-        call = functools.partial(by_job, kind)
-        yield Entry(kind, (*takes, "model", "strategy"), call, needs_amount=True, accepts=has_job_rules)
-    yield Entry("method supervise", takes, by_supervisor, needs_amount=True, accepts=can_be_supervised)
+        call = functools.partial(reserve_nodes_for_job, kind)
+        yield Entry(kind, (*takes, "model", "strategy"), call, needs_amount=True, accepts=can_be_given_to_job)
+    yield Entry("method supervise", takes, run_supervisor, needs_amount=True, accepts=can_be_supervised)
 
 
-ENTRIES = [*library(), *clients(), *calls_and_commands(), *jobs()]
+ENTRIES = [*library(), *clients(), *api_and_command_entry_points(), *jobs()]

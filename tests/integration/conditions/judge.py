@@ -1,4 +1,7 @@
-"""The cluster as plain data, and the judge of an answer. This module must import nothing of shoal."""
+"""Describes the test cluster as plain data, and decides whether shoal chose the right nodes for a request.
+
+This module is the test oracle, so it must not import anything from shoal.
+"""
 
 import itertools
 from collections import defaultdict
@@ -16,31 +19,35 @@ _PC = {
 }
 _GPUS = {"gpu_nvidia": True, "gpu_count": 16, "gpu_vram_mb": 24 << 10, "gpu_name": "NVIDIA L40"}
 _SERVER = {"os": "linux", "arch": "arm64", "cpu_count": 256, "ram_mb": 512 << 10, "tool_ollama": True, "lab": True}
-# All calls go to the agent of the first node.
+# The labels of each node of the test cluster, by node name. The tests send all calls to the first node's agent.
 LABELS = {
     "desk": {**_PC, "rack": "a", "bays": 1, "price": "0.9", "kernel": "6.12.3"},
     "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
     "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
-    # It is in a rack of its own, and as good as the best node, so it would attract any work that could get it.
+    # "nas" accepts only work that explicitly asks for it. It has the best hardware and a rack of its own, so any other
+    # work would land there if that restriction were ignored.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
-# Further tables of a node's settings.
+# Extra configuration sections for some of the agents, by node name.
 SETTINGS = {"box": {"resources": {"seats": 20}}, "nas": {"node": {"only_for": "backup"}}}
 
 
 def facts(name):
-    """Returns a node's labels, counters and name. Any other key gives 0."""
+    """Returns a dict of the named node's labels, custom resources and name. A missing key reads as 0."""
     return defaultdict(int, LABELS[name] | SETTINGS.get(name, {}).get("resources", {}), name=name)
 
 
 class Condition(NamedTuple):
-    """One way to state one condition.
+    """A test case: the arguments of a request for nodes, with predicates that the chosen nodes must satisfy.
 
-    `given`: the arguments, named as in `reserve`. `each`: tests the facts of one chosen node. `together`: tests those
-    of all copies. `warning`: the condition may be passed over, with a warning that has this text. `only`: parts of the
-    names of the entry points to which it applies, if not to all that take its arguments. `asks`: it asks for the
-    node that has `only_for`.
+    - `way` names the syntax in which the request states its constraint, such as "selector".
+    - `given` holds the request's keyword arguments, named as in `Client.reserve`.
+    - `each` is a predicate on the labels of one chosen node.
+    - `together` is a predicate on the list of all chosen nodes.
+    - If `warning` is set, shoal may ignore the constraint, provided that it gives a warning with this text.
+    - `only` limits the test case to the entry points whose names contain one of these strings.
+    - `asks` is true if the request explicitly asks for the node "nas", which takes no other work.
     """
 
     way: str
@@ -52,9 +59,11 @@ class Condition(NamedTuple):
     asks: bool = False
 
     def strays(self, names):
+        """Returns True if the restricted node "nas" was chosen, although the request did not ask for that node."""
         return "nas" in names and not self.asks
 
     def holds(self, names):
+        """Returns True if the nodes with these names are a correct choice for this request."""
         if self.strays(names):
             return False
         nodes = [facts(name) for name in names]
@@ -62,11 +71,15 @@ class Condition(NamedTuple):
 
     @property
     def can_hold(self):
+        """Whether the test cluster has any set of nodes that is a correct choice for this request."""
         return any(map(self.holds, itertools.combinations(LABELS, self.given.get("copies", 1))))
 
 
 class Outcome(NamedTuple):
-    """The nodes of an answer, one for each copy. `warnings` is None if the result has no place for them."""
+    """The names of the nodes that shoal chose, one for each requested copy, and the warnings that it gave.
+
+    `warnings` is None if the call's result cannot carry warnings.
+    """
 
     names: Sequence[str]
     warnings: Sequence[str] | None = ()
@@ -76,7 +89,7 @@ MISSED = "found no node, although one fits"
 
 
 def fault(condition, outcome):
-    """Returns what is wrong with the outcome, or None."""
+    """Returns a message that says why the chosen nodes (`outcome`) are wrong for the test case, or None if correct."""
     if not outcome.names:
         return MISSED if condition.can_hold else None
     if condition.holds(outcome.names):

@@ -1,6 +1,8 @@
-"""The ways to state a condition. Most come twice: one node meets the condition, or none does.
+"""Test cases for every syntax in which a request can constrain the choice of nodes.
 
-To add a rule, yield its `Condition` here. It is then tried at every entry point that takes its arguments.
+Most syntaxes appear twice: with a constraint that one node satisfies, and with a constraint that no node satisfies. To
+cover a new placement rule, yield a `Condition` for it here. The tests then try it at every entry point that takes its
+arguments.
 """
 
 from shoal.capabilities import parse_requirement
@@ -46,7 +48,8 @@ TERMS = {
     "runtime(ray)": nobody,
     "gpu[vendor=amd]": nobody,
 }
-# Prices and version series. Comparing them by their type would choose another node.
+# Requirements on prices and on version prefixes, each with a predicate for the correct node. Comparing these labels as
+# plain strings or integers would choose a different node.
 VALUES = {
     "price<=0.50": equal("price", "0.45"),
     "price<0.1": nobody,
@@ -56,10 +59,12 @@ VALUES = {
     "kernel!=6.12": equal("kernel", "6.1.5"),
     "kernel!=6": nobody,
 }
+# A requirement that every node of the test cluster satisfies.
 ALWAYS = "hipaa | cpu_count>=1"
 
 
 def requirements():
+    """Yields test cases that pass a requirement on node labels in each possible form: as text, object or task."""
     for text, holds in (WORDS | TERMS).items():
         built = parse_requirement(text)
         yield Condition("require", {"require": text}, holds)
@@ -84,8 +89,12 @@ def requirements():
 
 
 def amounts():
+    """Yields test cases that request CPUs, memory, GPUs or a custom resource, in each possible syntax."""
+    # With the factor 1, the large node "box" has enough resources. With the factor 32, no node has enough.
     for factor in (1, 32):
         cpus, gib, gpus = 12 * factor, 20 * factor, 2 * factor
+        # Each tuple gives one amount as a keyword argument, as a `Demand` and in English, and then a predicate for the
+        # nodes that have this amount.
         stated = (
             ({"cpus": cpus}, Demand(cpus_milli=cpus * 1000), f"compile on {cpus} cores", at_least("cpu_count", cpus)),
             ({"memory": f"{gib}GiB"}, Demand(memory_mb=gib << 10), f"{gib} GiB of RAM", at_least("ram_mb", gib << 10)),
@@ -119,7 +128,8 @@ def amounts():
     yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, nobody, warning="99 GPUs")
 
 
-def models_and_tools():
+def model_and_tool_conditions():
+    """Yields test cases that ask for a language model, a GPU model or an installed tool."""
     for name, holds in (("llama3:70b", at_least("ram_mb", 30 << 10)), ("giant:4000b", nobody)):
         yield Condition("model", {"model": name}, holds)
         yield Condition("model of a map", {"task": {"model": name}}, holds)
@@ -133,6 +143,7 @@ def models_and_tools():
 
 
 def nodes():
+    """Yields test cases that name a node to use, or nodes to avoid."""
     others = [name for name in LABELS if name != "mini"]
     for avoided, holds in ((others, equal("name", "mini")), (list(LABELS), nobody)):
         yield Condition("avoid", {"options": {"avoid": avoided}}, holds)
@@ -143,6 +154,7 @@ def nodes():
 
 
 def groups():
+    """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
     for copies in (3, 4):
         given = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
         yield Condition("anti-affinity", given, together=distinct("rack"))
@@ -166,6 +178,7 @@ def groups():
 
 
 def closed_nodes():
+    """Yields test cases for the node "nas", whose setting `only_for` admits only work that explicitly asks for it."""
     nas = equal("name", "nas")
     for text in ("backup", "has(backup)", "node.name=nas", "(backup | !backup), bays>=8"):
         yield Condition("only_for", {"require": text}, nas, asks=True)
@@ -177,4 +190,4 @@ def closed_nodes():
     yield Condition("only_for and a preference", {"options": {"prefer": [{"requirement": "backup"}]}})
 
 
-CONDITIONS = [*requirements(), *amounts(), *models_and_tools(), *nodes(), *closed_nodes(), *groups()]
+CONDITIONS = [*requirements(), *amounts(), *model_and_tool_conditions(), *nodes(), *closed_nodes(), *groups()]

@@ -13,15 +13,21 @@ GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 3276
 
 
 async def until(holds):
-    """Polls a condition, because the agent has no event for it."""
+    """Polls until the function `holds` returns true, and fails after a timeout."""
     with trio.fail_after(PATIENCE):
-        while not holds():  # noqa: ASYNC110 - see above
+        while not holds():  # noqa: ASYNC110 - the agent has no event to wait on
             await trio.sleep(0.05)
 
 
 @pytest.fixture
 def pair(tmp_path):
-    """Starts two agents that know each other; the second has two GPUs. Yields a function that calls the first one."""
+    """Returns a function that runs a cluster of two agents for `async with`. The second agent has two GPUs.
+
+    `sealed=True` encrypts the gossip, and `api` adds to the second agent's `[api]` settings.
+
+    The block receives `(ask, first_agent, second_agent)`. `await ask(function)` calls `function(client)` in a thread,
+    with a blocking client of the first agent, and returns the result.
+    """
 
     def config(name, sealed, **tables):
         gossip = {"bind": "127.0.0.1:0", "profile": "local", **tables.pop("gossip", {})}

@@ -1,4 +1,4 @@
-"""Every kind of client and agent, and `Caller`, which lets one test use each of them in its documented way."""
+"""Lists every type of client and embedded agent, and wraps them in one interface so that a test can run on all."""
 
 import asyncio
 import contextlib
@@ -13,21 +13,39 @@ from shoal.agent.client.methods.blocking import ClaimCalls, Queries
 
 
 def methods_of(kind):
+    """Returns the names of the public methods of the class `kind`."""
     return frozenset(name for name, _ in inspect.getmembers(kind, callable) if not name.startswith("_"))
 
 
-BLOCKS = {"reserve", "reserve_group", "hold", "keep", "actor", "published", "supervise", "replica", "changes"}
-ITERATORS = {"watch", "events", "stream"}
+# The names of the client methods whose results are used as context managers.
+CONTEXT_MANAGER_METHODS = {
+    "reserve",
+    "reserve_group",
+    "hold",
+    "keep",
+    "actor",
+    "published",
+    "supervise",
+    "replica",
+    "changes",
+}
+ITERATOR_METHODS = {"watch", "events", "stream"}
 
-OF_CLIENT = methods_of(Client)
-OF_AIO = OF_CLIENT - {"labels_set", "labels_unset"}
-OF_THREAD = OF_AIO - {"close"} | {"changes", "on_change"}
+CLIENT_METHODS = methods_of(Client)
+AIO_METHODS = CLIENT_METHODS - {"labels_set", "labels_unset"}
+OF_THREAD = AIO_METHODS - {"close"} | {"changes", "on_change"}
 AWAITED_IN_TRIO = methods_of(ClaimCalls) | {"published", "watch", "supervise", "joined"}
-OF_EMBEDDED = methods_of(Queries) | AWAITED_IN_TRIO | {"replica", "changes", "situation"}
+EMBEDDED_METHODS = methods_of(Queries) | AWAITED_IN_TRIO | {"replica", "changes", "situation"}
 
 
 class Kind(NamedTuple):
-    """`open` takes the agent's settings. `has_service`: an agent with these settings must run already."""
+    """One type of client or embedded agent: how to open it, and which methods it has.
+
+    - `open(config)` returns a context manager for an instance, given the agent's configuration.
+    - `methods` names the instance's methods, and `awaited` names those that are async.
+    - `has_service` is true if an agent with that configuration must already be running.
+    - `loops` lists the async libraries under which the type is tested.
+    """
 
     name: str
     open: Callable
@@ -38,21 +56,27 @@ class Kind(NamedTuple):
 
 
 KINDS = [
-    Kind("Client", lambda config: Client(config.api.socket), OF_CLIENT, has_service=True),
-    Kind("Replica", lambda config: Client(config.api.socket).replica(), OF_CLIENT, has_service=True),
+    Kind("Client", lambda config: Client(config.api.socket), CLIENT_METHODS, has_service=True),
+    Kind("Replica", lambda config: Client(config.api.socket).replica(), CLIENT_METHODS, has_service=True),
     Kind("AgentThread", AgentThread, OF_THREAD),
-    Kind("AgentProcess", AgentProcess, OF_CLIENT),
-    Kind("aio.Client", lambda config: aio.Client(config.api.socket), OF_AIO, OF_AIO, has_service=True),
-    Kind("AsyncReplica", lambda config: aio.Client(config.api.socket).replica(), OF_AIO, OF_AIO, has_service=True),
-    Kind("aio.open_agent", aio.open_agent, OF_AIO, OF_AIO),
-    Kind("aio.open_local_agent-alone", aio.open_local_agent, OF_AIO, OF_AIO),
-    Kind("aio.open_local_agent-service", aio.open_local_agent, OF_AIO, OF_AIO, has_service=True),
-    Kind("open_agent", open_agent, OF_EMBEDDED, AWAITED_IN_TRIO, loops=(trio,)),
-    Kind("open_local_agent-alone", open_local_agent, OF_EMBEDDED, AWAITED_IN_TRIO, loops=(trio,)),
+    Kind("AgentProcess", AgentProcess, CLIENT_METHODS),
+    Kind("aio.Client", lambda config: aio.Client(config.api.socket), AIO_METHODS, AIO_METHODS, has_service=True),
+    Kind(
+        "AsyncReplica",
+        lambda config: aio.Client(config.api.socket).replica(),
+        AIO_METHODS,
+        AIO_METHODS,
+        has_service=True,
+    ),
+    Kind("aio.open_agent", aio.open_agent, AIO_METHODS, AIO_METHODS),
+    Kind("aio.open_local_agent-alone", aio.open_local_agent, AIO_METHODS, AIO_METHODS),
+    Kind("aio.open_local_agent-service", aio.open_local_agent, AIO_METHODS, AIO_METHODS, has_service=True),
+    Kind("open_agent", open_agent, EMBEDDED_METHODS, AWAITED_IN_TRIO, loops=(trio,)),
+    Kind("open_local_agent-alone", open_local_agent, EMBEDDED_METHODS, AWAITED_IN_TRIO, loops=(trio,)),
     Kind(
         "open_local_agent-service",
         open_local_agent,
-        OF_CLIENT | OF_EMBEDDED,
+        CLIENT_METHODS | EMBEDDED_METHODS,
         AWAITED_IN_TRIO - {"release", "wait_drained"},
         has_service=True,
         loops=(trio,),
@@ -61,10 +85,13 @@ KINDS = [
 
 
 class Caller:
-    """Gives any kind the interface of `aio.Client`, and notes in `called` which methods were used.
+    """Wraps any type of client or embedded agent in the async interface of `aio.Client`.
 
-    Exactly the methods in `kind.awaited` are used asynchronously. An iterator becomes a block, which gives a function
-    that returns the next item.
+    The wrapped object is used as its documentation says: only the methods in `kind.awaited` are awaited. A method that
+    returns an iterator becomes an async context manager, which yields an async function for fetching the next item.
+
+    `loop` is the module `asyncio` or `trio`. The attribute `called` collects the names of the methods that the test has
+    used.
     """
 
     def __init__(self, kind, loop):
@@ -76,6 +103,7 @@ class Caller:
 
     @contextlib.asynccontextmanager
     async def opened(self, config):
+        """Opens the client or agent with this configuration, and keeps it in `self.target` during the block."""
         async with self._block(self.is_async, self.kind.open, config) as self.target:
             yield
 
@@ -84,10 +112,10 @@ class Caller:
             self.called.add(name)
             bound = functools.partial(getattr(self.target, name), *args, **keywords)
             is_awaited = name in self.kind.awaited
-            if name in BLOCKS:
+            if name in CONTEXT_MANAGER_METHODS:
                 return self._block(is_awaited, bound)
-            if name in ITERATORS:
-                return self._iterator(is_awaited, bound)
+            if name in ITERATOR_METHODS:
+                return self._open_iterator(is_awaited, bound)
             return bound() if is_awaited else self.plainly(bound)
 
         return method
@@ -98,19 +126,26 @@ class Caller:
         return await asyncio.to_thread(function, *args)
 
     async def plainly(self, function, *args):
-        """Calls a function that is not async. A trio program gives the calls of a blocking kind to a thread."""
+        """Calls a synchronous function, and returns its result.
+
+        If a blocking client is tested under trio, the call runs in a thread, as it would in a real trio program.
+        """
         if self.loop is trio and not self.is_async:
             return await self.in_thread(function, *args)
         return function(*args)
 
     async def waited(self, method, *args):
-        """Calls a method that waits, of a value that this kind has returned."""
+        """Calls a waiting method of an object that the client has returned, such as a claim, and returns the result.
+
+        The method is awaited if the client is async.
+        """
         if self.is_async:
             return await method(*args)
         return await self.plainly(method, *args)
 
     @contextlib.asynccontextmanager
     async def _block(self, is_awaited, method, *args):
+        """Enters the context manager that `method(*args)` returns, which is async if `is_awaited`. Yields its value."""
         manager = await self.plainly(method, *args)
         async with contextlib.AsyncExitStack() as stack:
             if is_awaited:
@@ -121,7 +156,8 @@ class Caller:
             yield value
 
     @contextlib.asynccontextmanager
-    async def _iterator(self, is_awaited, method):
+    async def _open_iterator(self, is_awaited, method):
+        """Yields an async function that fetches the next item of the iterator `method()`, and closes it afterwards."""
         items = method()
         if is_awaited:
             async with contextlib.aclosing(items):

@@ -1,3 +1,5 @@
+"""Fixtures that run hardware detection on a simulated machine. `tests/vectors/machine.py` has the simulation."""
+
 import importlib.util
 from pathlib import Path
 
@@ -6,37 +8,44 @@ import pytest
 MACHINE = Path(__file__).parents[2] / "vectors" / "machine.py"
 
 
-def _pretend():
+def _load_simulated_machine_class():
     spec = importlib.util.spec_from_file_location("machine", MACHINE)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module.Pretend
 
 
-PRETEND = _pretend()
+PRETEND = _load_simulated_machine_class()
 
 
 @pytest.fixture(scope="session")
 def pretend():
-    """Simulates a machine from the `input` of a detection case; has `.reader` and `.facades`."""
+    """Returns the class that simulates a machine, given a dict of the machine's files and system call results.
+
+    An instance has a fake file system in `reader`, and fakes of the other system interfaces in `facades`.
+    """
     return PRETEND
 
 
 @pytest.fixture(scope="session")
 def detected():
-    """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
+    """Returns a function that runs hardware detection on a simulated machine.
+
+    The function takes a dict of the machine's files and system call results, and returns one dict of all detected
+    labels and measurements. It runs the probes sequentially, which is faster in tests.
+    """
     from shoal.capabilities.probes.access.probe import ProbeRun
     from shoal.capabilities.probes.access.timed_calls import CallOutcome
     from shoal.capabilities.survey import PROBES, merge_outcomes
 
-    def facts(given):
-        machine = PRETEND(given)
-        found = merge_outcomes(
+    def facts(description):
+        machine = PRETEND(description)
+        detection = merge_outcomes(
             {
                 name: CallOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
                 for name, function in PROBES.items()
             }
         )
-        return {**found.vitals, **found.engines, **found.record.labels}
+        return {**detection.vitals, **detection.engines, **detection.record.labels}
 
     return facts

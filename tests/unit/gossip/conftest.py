@@ -1,4 +1,4 @@
-"""Makes nodes, claims and packets with default values, so that tests state only what matters to them."""
+"""Builders of gossip nodes, member statuses and packets, with defaults so that a test states only what matters."""
 
 from __future__ import annotations
 
@@ -16,20 +16,28 @@ from shoal.gossip.wire.messages import MemberRow, SectionVersion, SenderStatus
 GENERATION = 1000
 
 
-class Acquainted(Node):
-    """A node that treats the sender of every datagram as a known member, because most tests start from there."""
+class AutoJoiningNode(Node):
+    """A gossip node that adds the sender of any unencrypted datagram to its members, without pinging the sender first.
+
+    Most tests start from nodes that already know each other. A test sets `meets_unknown_senders` to True to get the
+    real handling of unknown senders.
+    """
 
     meets_unknown_senders = False
 
     def receive(self, data, source, now):
-        return self._greeted(data, source, now) + super().receive(data, source, now)
+        return self._add_sender_if_unknown(data, source, now) + super().receive(data, source, now)
 
     def meet(self, speaker, address, now=0.0):
-        """Makes a member of a sender, as its answer to a ping would. Returns the effects."""
+        """Adds the node `speaker` as a member, as if it had answered a ping from `address`.
+
+        Returns the resulting effects, such as packets to send and timers to set.
+        """
         self._parts.merger.merge_sender_status(speaker, address, now)
         return self._core.take_effects()
 
-    def _greeted(self, data, source, now):
+    def _add_sender_if_unknown(self, data, source, now):
+        """Adds the sender of an unencrypted datagram as a member if it is unknown. Returns the resulting effects."""
         try:
             speaker = wire.decode_message(PlainFrameCodec(self.settings.cluster).unwrap(data)).sender
         except WireError:
@@ -44,7 +52,10 @@ class Acquainted(Node):
 
 
 class Kit:
-    """Makes objects for node `n`: its id is the byte `n` repeated, its address 10.0.0.n."""
+    """Builds gossip objects for test nodes that are identified by a small number.
+
+    Node `n` has the address 10.0.0.n, and an id that consists of the byte `n` repeated.
+    """
 
     frames = PlainFrameCodec("shoal")
 
@@ -58,7 +69,8 @@ class Kit:
         return Identity(node_id=self.id(number), generation=generation, boot_id=bytes([number]) * 8)
 
     def node(self, number: int = 1, settings: Settings | None = None, *, seed: int = 1, **changes) -> Node:
-        node = Acquainted(
+        """Returns a gossip node that was started at time 0. Further keywords go to `Node`, except for `generation`."""
+        node = AutoJoiningNode(
             self.identity(number, changes.pop("generation", GENERATION)),
             settings or Settings.lan(),
             Random(seed),
@@ -71,33 +83,50 @@ class Kit:
     def status(
         self, number: int, rank: Rank = Rank.ALIVE, *, generation=GENERATION, incarnation=0, accusers=(), refused=()
     ):
-        prefixes, some = (tuple(sorted(self.id(each)[:8] for each in ids)) for ids in (accusers, refused))
-        return MemberStatus(self.id(number), generation, incarnation, rank, self.address(number), prefixes, some)
+        """Returns a gossiped report that node `number` is alive, suspect, dead or has left, according to `rank`.
+
+        `accusers` are the numbers of the nodes whose probes of a suspect failed. `refused` are the accusers that got
+        "connection refused".
+        """
+        prefixes, refused_prefixes = (tuple(sorted(self.id(each)[:8] for each in ids)) for ids in (accusers, refused))
+        return MemberStatus(
+            self.id(number), generation, incarnation, rank, self.address(number), prefixes, refused_prefixes
+        )
 
     def row(
         self, number: int, rank: Rank = Rank.ALIVE, *, section_versions: tuple[SectionVersion, ...] = (), **status
     ) -> MemberRow:
+        """Returns a gossip entry for node `number`: its membership status, and the versions of its published data."""
         return MemberRow(self.status(number, rank, **status), section_versions)
 
     def section(self, payload: bytes, *, generation=GENERATION, version=1) -> Section:
+        """Returns `payload` as a versioned piece of a node's gossiped data, with the correct digest."""
         return Section(generation, version, section_digest(payload), payload)
 
     def speaker(self, number: int, *, generation=GENERATION, incarnation=0) -> SenderStatus:
+        """Returns the header fields with which node `number` identifies itself as the sender of a message."""
         return SenderStatus(self.id(number), generation, incarnation)
 
     def gossip(self, sender: int, *parts: bytes, **speaker) -> bytes:
-        """Returns a gossip datagram with these packed items."""
+        """Returns a gossip datagram from the node with the number `sender`. `parts` are its already encoded items."""
         return self.frames.wrap(wire.pack_message(wire.GOSSIP, self.speaker(sender, **speaker), parts))
 
     def answer_pings(self, effects, asking: Node, answering: Node, now: float):
-        """Carries the datagrams among the effects of `asking` there, and the answers back. Returns its new effects."""
+        """Simulates one round trip of datagrams from the node `asking` to the node `answering` and back.
+
+        `effects` is the output of `asking` that contains the outgoing datagrams. Returns the output of `asking` after
+        it has received the replies.
+        """
         for sender, receiver in ((asking, answering), (answering, asking)):
             sent = [e.data for e in effects if isinstance(e, Send) and e.to == receiver.address]
             effects = [effect for data in sent for effect in Node.receive(receiver, data, sender.address, now)]
         return effects
 
     def opened(self, effects, kind=None):
-        """Returns the sent messages among the effects, with their destinations."""
+        """Decodes the datagrams in a node's output (`effects`), and returns them as (message, destination) pairs.
+
+        If `kind` is given, only messages of that class are returned.
+        """
         sent = [(wire.decode_message(self.frames.unwrap(e.data)), e.to) for e in effects if isinstance(e, Send)]
         return sent if kind is None else [(m, to) for m, to in sent if isinstance(m, kind)]
 
@@ -109,7 +138,11 @@ def kit() -> Kit:
 
 @pytest.fixture
 def told(kit):
-    """`told(node, row, sender=.., now=..)`: delivers a row from a member to the node, and returns the effects."""
+    """Returns a function `told(node, row)` that gossips one member's status (`row`) to a node.
+
+    The function returns the node's effects, such as packets to send. The datagram comes from node 9, unless `sender` is
+    given.
+    """
     from shoal.gossip.wire.items import pack_row
 
     def tell(node: Node, row: MemberRow, *, sender: int = 9, now: float = 0.0, age: int | None = None):

@@ -1,4 +1,4 @@
-"""Builders for small clusters."""
+"""Fixtures that build the nodes of small clusters for placement tests."""
 
 import pytest
 from shoal.capabilities import NodeCapabilities
@@ -8,7 +8,12 @@ NOW = 1000.0
 
 
 def make_node(name, labels=None, *, free=8000, load=0, age=1.0, devices=(), **fields):
-    """Makes a node whose id is its name. Without `labels` it has no record, with `free=None` it has no vitals."""
+    """Returns a `NodeRecord` whose id defaults to its name.
+
+    `free` is the available memory in MiB, `load` is the load average times 100, and `age` is the age of both
+    measurements in seconds. With `free=None`, the node has no measurements. With `labels=None`, its labels and devices
+    are unknown.
+    """
     fields.setdefault("node_id", name)
     known = {"ram_mb": 16000, "ram_limit_mb": 16000, "cpu_usable_milli": 4000, **(labels or {})}
     return NodeRecord(

@@ -1,3 +1,5 @@
+"""Fixtures that serve the API of a fake agent over HTTP, and a low-level HTTP client for it."""
+
 import contextlib
 import json
 
@@ -11,12 +13,13 @@ from shoal.agent.api.http.server_protocol import build_http_api_protocol
 from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 
-# Longer than any time limit of a connection. With the `autojump_clock` this takes no real time.
+# The test client's read timeout in seconds, which is longer than any of the server's connection timeouts. Under trio's
+# `autojump_clock`, the wait takes no real time.
 PATIENCE = 100.0
 
 
 class HttpClient:
-    """An HTTP client on h11, which can also send raw bytes."""
+    """An HTTP client built on h11, which can also send raw bytes to test malformed requests."""
 
     def __init__(self, stream, host):
         self.stream = stream
@@ -28,30 +31,33 @@ class HttpClient:
 
     async def rest(self):
         """Returns all bytes until the server closes the connection."""
-        found = b""
+        received = b""
         with trio.fail_after(PATIENCE):
             while data := await self.stream.receive_some(1 << 16):
-                found += data
-        return found
+                received += data
+        return received
 
     async def send(self, method, target, body=b"", **headers):
+        """Sends an HTTP request without validating it. In a header's keyword, each `_` becomes `-`."""
         head = {"host": self.host, **headers}
         if body:
             head.setdefault("content-length", str(len(body)))
         lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in head.items())
         await self.raw(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode() + body)
-        # Tests may send invalid targets, which h11 would reject. So h11 only records that a request was sent.
+        # Give h11 a dummy request, only to advance its state machine. h11 would reject the invalid URLs that some tests
+        # send.
         self.http.send(h11.Request(method=method, target="/", headers=[("host", self.host)]))
         self.http.send(h11.EndOfMessage())
 
     async def event(self):
+        """Returns the next h11 event from the server, such as the response headers or a piece of the body."""
         with trio.fail_after(PATIENCE):
             while (event := self.http.next_event()) is h11.NEED_DATA:
                 self.http.receive_data(await self.stream.receive_some(1 << 16))
             return event
 
     async def receive(self):
-        """Returns status, headers and body of the next answer."""
+        """Returns the status code, the headers and the body of the next HTTP response."""
         head = await self.event()
         body = b""
         while isinstance(event := await self.event(), h11.Data):
@@ -61,11 +67,11 @@ class HttpClient:
         return head.status_code, {name.decode(): value.decode() for name, value in head.headers}, body
 
     async def ask(self, method, target, arguments=None, **headers):
-        """Sends a request. Returns the status and the decoded JSON of the answer."""
+        """Sends a request with `arguments` as its JSON body. Returns the response's status and decoded JSON."""
         body = b"" if arguments is None else json.dumps(arguments).encode()
         await self.send(method, target, body, **headers)
-        status, _, answer = await self.receive()
-        return status, json.loads(answer)
+        status, _, response_body = await self.receive()
+        return status, json.loads(response_body)
 
 
 @pytest.fixture
@@ -75,7 +81,11 @@ def http_path(tmp_path):
 
 @pytest.fixture
 async def http_api(nursery, backend, http_path):
-    """Serves the API of the fake backend by HTTP, on a Unix socket and on the TCP port `http_api.port`."""
+    """Serves the API of a fake agent over HTTP, on a Unix socket and on a loopback TCP port.
+
+    Yields the API object, with two added attributes: `port` is the TCP port, and `logs` is the list of captured log
+    entries.
+    """
     api = api_for(backend)
     port = loopback.open_tcp_listener(("127.0.0.1", 0))
     api.port = port.sock.getsockname()[1]
@@ -92,7 +102,7 @@ async def http_api(nursery, backend, http_path):
 
 @pytest.fixture
 def http_client(http_api, http_path):
-    """Connects to one of the HTTP sockets."""
+    """Returns a function that opens an HTTP client for `async with`, over the Unix socket (the default) or TCP."""
 
     @contextlib.asynccontextmanager
     async def http_client(transport="unix"):

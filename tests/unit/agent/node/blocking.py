@@ -1,4 +1,8 @@
-"""Parts of a node with methods that plan, store and apply a change in one call."""
+"""Subclasses of the agent's components with synchronous methods for changing their state, for unit tests.
+
+The agent changes its state in three steps: it plans a change, writes it to disk, and applies it. These methods do all
+three.
+"""
 
 from functools import partial
 
@@ -8,6 +12,11 @@ from shoal.agent.node.schedule import NodeSchedule
 
 
 def _blocking(plan, queue="changes"):
+    """Returns a synchronous method that plans a state change with `plan`, writes it to disk, and applies it.
+
+    `queue` is the name of the attribute that holds the object's `ChangeQueue`.
+    """
+
     def method(self, *args, **keywords):
         return getattr(self, queue).execute_blocking(partial(plan, self, *args, **keywords))
 
@@ -28,8 +37,9 @@ class BlockingKeys(KeyManager):
     rotate = _blocking(KeyManager.plan_rotate_key)
     use = _blocking(KeyManager.plan_use_key)
     remove = _blocking(KeyManager.plan_remove_key)
-    _follow_member = _blocking(KeyManager.plan_document_adoption)
+    _adopt_keys_of_member = _blocking(KeyManager.plan_document_adoption)
 
     def _queue_document(self, document, member, epochs):
+        """Processes a key list that another node has gossiped at once, instead of leaving it for a background task."""
         super()._queue_document(document, member, epochs)
-        self._follow_member(member.node_id)
+        self._adopt_keys_of_member(member.node_id)

@@ -1,4 +1,4 @@
-"""Settings for tests that write files of a state directory themselves."""
+"""A fixture for tests that write files directly into an agent's state directory."""
 
 import os
 
@@ -7,7 +7,10 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def files_of_this_user_alone():
-    """Makes new files private, as those of the agent are. Otherwise each load would report their mode."""
+    """Sets the umask so that new files are private to the user, like the state files that the agent writes.
+
+    Otherwise the agent would report wrong permissions whenever it loads a file that a test has written.
+    """
     before = os.umask(0o077)
     yield
     os.umask(before)

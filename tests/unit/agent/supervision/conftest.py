@@ -21,6 +21,7 @@ from virtual_threads import VirtualThreads
 
 @pytest.fixture
 def clock(monkeypatch):
+    """Yields a virtual clock, and patches the supervisor's modules to use it for time, threads and queues."""
     clock = VirtualThreads()
     for module in (loop, lingering_claims, capacity, start_runner, worker_calls):
         monkeypatch.setattr(module, "time", clock)
@@ -32,7 +33,7 @@ def clock(monkeypatch):
 
 @pytest.fixture
 def cluster(clock, monkeypatch):
-    """The cluster that `supervise` finds at any socket."""
+    """Returns a fake cluster, and patches `supervise` to connect to that cluster whatever socket path it is given."""
     cluster = Cluster(clock)
     for module, name in ((supervisor, "Client"), (supervisor, "JobClient"), (hosted, "Client")):
         monkeypatch.setattr(module, name, cluster.connect)

@@ -1,4 +1,7 @@
-"""The decisions of one supervisor, with a view that a test changes by hand."""
+"""A harness for the decision logic of one supervisor, without threads or I/O, and builders of its inputs.
+
+A test sets the workers and free nodes by hand, advances the time, and checks which actions the supervisor takes.
+"""
 
 from shoal.agent.client.values import Worker
 from shoal.agent.supervision.core.events import SupervisorEvent
@@ -20,28 +23,36 @@ NEW = Revision(1, "new", is_canary=True)
 
 
 def worker(instance, state="ready", *, started=1, **labels):
-    """The first letter of the instance is its node."""
+    """Returns a `Worker` with this instance id, on the node named by the id's first letter ("a1" runs on "a").
+
+    Further keywords become labels with the prefix `shoal.`.
+    """
     node, labels = instance[0], {f"shoal.{key}": value for key, value in labels.items()}
     return Worker("w", instance, "-", node, state, "ann", instance, labels, node, started, state == "draining")
 
 
 def new(instance, state="ready"):
+    """Returns a `Worker` that runs revision 1 of the service's command, the target of a rolling update."""
     return worker(instance, state, started=2, revision=1, digest="new")
 
 
 def sick(instance, health):
+    """Returns a `Worker` that has served before, but is no longer ready. `health` is its health check's result."""
     return worker(instance, "starting", served=True, health=health)
 
 
 def supervisor(instance, started, count=3, **labels):
+    """Returns the entry with which a supervisor that wants `count` workers appears in the service's listing."""
     row = worker(instance, started=started, **{"revision": 0} | labels)
     return row._replace(labels={"count": count, **row.labels})
 
 
 class Scene:
-    """One supervisor, and a view that the test changes by hand. `free`: the letters of the nodes with room.
+    """Runs the decision logic of one supervisor against a cluster state that the test sets by hand.
 
-    `suits`: those on which a worker would fit if `is_busy` ended.
+    `count` is the desired number of workers, and `workers` are those that already exist. Node names are single letters,
+    and `free` lists the nodes with capacity for a worker. `is_busy` is true if other work occupies nodes that would
+    otherwise fit a worker. Further keywords are fields of `ServiceSpec`.
     """
 
     def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), revision=None, **service):
@@ -55,7 +66,11 @@ class Scene:
         self.run(0.5)
 
     def run(self, seconds=STEP):
-        """Returns what was ordered, such as `start a`, `start None`, `withdraw 1` and `end a1`."""
+        """Runs the supervisor for `seconds` of simulated time, and returns its actions as strings.
+
+        Examples are "start a" (start a worker on node a), "withdraw 1" (cancel the first launch) and "end a1" (stop
+        worker a1). "start None" starts a worker without choosing a node.
+        """
         orders = []
         for _ in range(round(seconds / STEP)):
             view = ServiceView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
@@ -75,9 +90,11 @@ class Scene:
         return self.told(orders)
 
     def found(self, _search, free):
+        """Returns the result of the supervisor's search for free nodes. Subclasses override this hook to alter it."""
         return free
 
     def told(self, orders):
+        """Returns the supervisor's actions as short strings, such as "start a", and records its messages in `lines`."""
         told = []
         for order in orders:
             match order:
@@ -94,22 +111,28 @@ class Scene:
         return told
 
     def said(self, words):
+        """Returns how many of the supervisor's messages contain the text `words`."""
         return sum(words in line for line in self.lines)
 
     def until(self, order, most=200):
-        """Returns the seconds that pass before this order."""
+        """Runs the supervisor until it takes the action `order`, such as "start a". Returns the seconds that passed.
+
+        Fails the test after `most` seconds.
+        """
         began = self.now
         while order not in self.run():
             assert self.now < began + most, self.lines
         return self.now - STEP - began
 
-    def fail(self, number, **how):
-        self.told(self.core.handle_start_failure(number, StartFailure("exit code 1", **how), self.now))
+    def fail(self, number, **failure_fields):
+        """Tells the supervisor that the worker launch with this number has failed. Keywords go to `StartFailure`."""
+        self.told(self.core.handle_start_failure(number, StartFailure("exit code 1", **failure_fields), self.now))
 
     def show(self, *workers, seconds=STEP):
-        """Makes these the workers, and returns what is ordered."""
+        """Replaces the list of workers, runs the supervisor for `seconds`, and returns its actions as strings."""
         self.workers = list(workers)
         return self.run(seconds)
 
     def label(self, key):
+        """Returns the value of a label that the supervisor currently publishes about itself, or None."""
         return self.core.labels_to_publish(self.now).get(key)

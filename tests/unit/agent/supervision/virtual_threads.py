@@ -1,4 +1,7 @@
-"""Real threads in virtual time. One runs at a time, and the clock jumps when all wait, so each run is the same."""
+"""Runs real threads in virtual time, so that tests of threaded code are fast and deterministic.
+
+Only one thread runs at a time. When all threads are waiting, the clock jumps to the earliest timeout.
+"""
 
 import contextlib
 import math
@@ -8,22 +11,27 @@ from typing import NamedTuple
 
 import pytest
 
-# Virtual seconds after which a test hangs.
-_LIMIT = 1500
+# A test that is still waiting after this many seconds of virtual time is considered hung, and fails.
+_HANG_TIMEOUT_SECONDS = 1500
 
 
-class _Waiter(NamedTuple):
+class _WaitingThread(NamedTuple):
+    """A thread that is blocked on the semaphore `gate` until `holds()` is true or the clock reaches `until`."""
+
     gate: object
     holds: object
     until: float
 
 
-class _Closed(BaseException):
-    """Ends a thread that outlives its test."""
+class _TestEnded(BaseException):
+    """Raised inside a thread that is still waiting when its test ends, to make the thread exit."""
 
 
 class VirtualThreads:
-    """Takes the place of the modules `time` and `threading`. `errors`: those that have ended a thread."""
+    """A replacement for the modules `time` and `threading` that runs one thread at a time, on a virtual clock.
+
+    The attribute `errors` collects the uncaught exceptions of the threads.
+    """
 
     def __init__(self):
         self.now, self.errors, self.threads = 0.0, [], []
@@ -39,18 +47,19 @@ class VirtualThreads:
         self.wait(bool, seconds)
 
     def wait(self, holds, seconds=None):
-        """Lets the other threads run until `holds()`, or for these seconds. Returns `holds()`."""
+        """Lets other threads run until the predicate `holds` is true or `seconds` have passed. Returns `holds()`."""
         if not (holds() or self._is_closed):
             gate = self._enter(holds, math.inf if seconds is None else seconds)
-            self._pass_on()
+            self._wake_next_thread()
             gate.acquire()
         if self._is_closed:
-            raise _Closed
-        if self.now >= _LIMIT and threading.current_thread() not in self.threads:
+            raise _TestEnded
+        if self.now >= _HANG_TIMEOUT_SECONDS and threading.current_thread() not in self.threads:
             pytest.fail("it waits for ever")
         return holds()
 
     def close(self):
+        """Stops all remaining threads, and fails the test if any thread has raised an exception."""
         self._is_closed = True
         for waiter in self._waiters:
             waiter.gate.release()
@@ -59,20 +68,31 @@ class VirtualThreads:
         assert not self.errors
 
     def _enter(self, holds, seconds):
+        """Registers a thread as waiting for the predicate `holds`, with a timeout of `seconds`.
+
+        Returns the semaphore on which that thread must block.
+        """
         gate = threading.Semaphore(0)
         is_test = threading.current_thread() not in self.threads
-        self._waiters.append(_Waiter(gate, holds, min(self.now + seconds, _LIMIT if is_test else math.inf)))
+        self._waiters.append(
+            _WaitingThread(gate, holds, min(self.now + seconds, _HANG_TIMEOUT_SECONDS if is_test else math.inf))
+        )
         return gate
 
-    def _pass_on(self):
-        waiter = next((each for each in self._waiters if each.holds()), None)
+    def _wake_next_thread(self):
+        """Wakes the first waiting thread whose condition is true.
+
+        If no condition is true, advances the clock to the earliest timeout, and wakes the thread that has this timeout.
+        """
+        waiter = next((candidate for candidate in self._waiters if candidate.holds()), None)
         if waiter is None:
-            waiter = min(self._waiters, key=lambda each: each.until)
+            waiter = min(self._waiters, key=lambda candidate: candidate.until)
             self.now = max(self.now, waiter.until)
         self._waiters.remove(waiter)
         waiter.gate.release()
 
-    def Thread(self, target, name="", daemon=True):  # noqa: N802 - as in threading
+    def Thread(self, target, name="", daemon=True):  # noqa: N802 - replaces threading.Thread
+        """Returns an unstarted thread that will call `target`, and that runs only while all other threads wait."""
         clock = self
         assert daemon, "it would keep the program from ending"
 
@@ -87,13 +107,13 @@ class VirtualThreads:
             def run(self):
                 self.gate.acquire()
                 try:
-                    with contextlib.suppress(_Closed):
+                    with contextlib.suppress(_TestEnded):
                         target()
-                except Exception as error:  # noqa: BLE001 - `close` reports it
+                except Exception as error:  # noqa: BLE001 - `VirtualThreads.close` fails the test for this error
                     clock.errors.append(error)
                 self.is_done = True
                 if not clock._is_closed:
-                    clock._pass_on()
+                    clock._wake_next_thread()
 
             def is_alive(self):
                 return not self.is_done
@@ -103,7 +123,8 @@ class VirtualThreads:
 
         return Thread(name=name, daemon=True)
 
-    def Condition(self):  # noqa: N802 - as in threading
+    def Condition(self):  # noqa: N802 - replaces threading.Condition
+        """Returns a condition variable that waits in virtual time. It needs no lock, as only one thread runs."""
         clock = self
 
         class Condition(contextlib.nullcontext):
@@ -117,7 +138,8 @@ class VirtualThreads:
 
         return Condition()
 
-    def Queue(self):  # noqa: N802 - a class
+    def Queue(self):  # noqa: N802 - replaces queue.SimpleQueue
+        """Returns a queue whose `get` waits in virtual time."""
         clock = self
 
         class Queue(queue.SimpleQueue):

@@ -1,4 +1,4 @@
-"""Machines as people own them, and a way to ask about them in words."""
+"""Fixtures for tests of where a language model runs: a catalogue of typical machines, and a placement query."""
 
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -10,14 +10,16 @@ GIB = 1024
 
 
 def cards(gib, count=1, vendor="nvidia"):
+    """Returns a group of `count` discrete GPUs with `gib` GiB of memory each."""
     return DeviceGroup(kind="gpu", vendor=vendor, vram_mb=gib * GIB, count=count)
 
 
 def on_chip(gib, vendor="apple"):
+    """Returns an integrated GPU that can use `gib` GiB of the machine's main memory."""
     return DeviceGroup(kind="gpu", vendor=vendor, unified=True, memory_mb=int(gib * GIB))
 
 
-# Name -> cores, GiB of memory, GPUs.
+# Maps each type of machine to a tuple of its CPU cores, its memory in GiB, and any GPUs.
 MACHINES = {
     "pi": (4, 8, on_chip(8, "broadcom")),
     "nuc": (8, 32, on_chip(16, "intel")),
@@ -37,6 +39,10 @@ MACHINES = {
 
 
 def make_machine(name, kind=None, *, load=0, labels=None, **fields):
+    """Returns a node whose hardware is that of the entry `kind` in `MACHINES`, with all of its memory free.
+
+    `kind` defaults to the node's name, and `load` is the load average.
+    """
     cores, gib, *gpus = MACHINES[kind or name]
     known = {"cpu_count": cores, "ram_mb": gib * GIB, "tool_ollama": True, "tool_gcc": True, **(labels or {})}
     fields.setdefault("vitals", NodeVitals(ram_available_mb=gib * GIB, load1_centi=100 * load))
@@ -51,6 +57,12 @@ def machine():
 
 @pytest.fixture
 def ask():
+    """Returns a function `ask(machines, task)` that runs a placement and returns the decision.
+
+    `machines` is a list of nodes, or a string of machine types such as "pi rtx". `task` is a `Task`, a dict of its
+    fields, or a description in English. `here` is the id of the local node.
+    """
+
     def ask(machines, task, state=ClusterState(), here="", policy=Policy.agent, **options):  # noqa: B008
         records = map(make_machine, machines.split()) if isinstance(machines, str) else machines
         if isinstance(task, (str, dict)):

@@ -1,4 +1,7 @@
-"""A machine with stand-ins for systemctl, loginctl and the agent. A unit is a fork that runs the real command."""
+"""A fake machine for tests of `--install`, which runs a shoal command as a systemd user unit.
+
+systemctl, loginctl and the agent are fakes. Starting a unit forks a child process that runs the real command.
+"""
 
 import configparser
 import contextlib
@@ -21,7 +24,7 @@ from shoal.agent.cli.installing import installer, running, unit
 from shoal.agent.errors import Refused, Unreachable
 from shoal.agent.jobs import INSTALLED_FLAG, publishing
 
-# Each property of the unit is a file in `state`.
+# A shell script that fakes systemctl. It reads each property of the unit from a file in the folder `state`.
 SYSTEMCTL = """#!/bin/sh
 cd {root}
 [ "$1 $XDG_RUNTIME_DIR ${{DBUS_SESSION_BUS_ADDRESS-none}}" = "--user {root}/run/user/{uid} none" ] || exit 9
@@ -44,7 +47,11 @@ touch state/linger state/manager
 
 
 class Clock:
-    """Stands in for the module `time`. `at` has what happens at later times."""
+    """A fake of the module `time`, whose `sleep` advances the clock without waiting.
+
+    To schedule an event, a test sets `clock.at[time] = function`. `sleep` calls the function once the clock has reached
+    that time.
+    """
 
     tzset = staticmethod(time.tzset)
 
@@ -63,7 +70,11 @@ class Clock:
 
 
 class Machine:
-    """`shoal` runs a command of the user ann. In a unit, `publish` calls `server` with its port, and then serves."""
+    """A fake systemd machine in the folder `root`, on which the user "ann" runs shoal commands.
+
+    The tests install `shoal publish` as a systemd unit. Inside the unit, that command calls the method `server` in
+    place of running a real server.
+    """
 
     def __init__(self, root, capfd):
         self.root, self.home, self.state, self._capfd = root, root / "home", root / "state", capfd
@@ -78,41 +89,50 @@ class Machine:
         self.set(ExecMainStartTimestampMonotonic=int(self.clock.now * 1e6))
 
     def become(self, machine_id):
-        """Goes on as another machine with the same home."""
+        """Simulates moving to another machine that shares the home directory. Kills the running unit, if any."""
         self.end_unit()
         self.id = machine_id
         (self.root / "etc/machine-id").write_text(f"{machine_id}\n")
 
     def set(self, **files):
+        """Sets the state of the fake systemd by writing one file for each keyword. The value None deletes the file."""
         for name, text in files.items():
             (self.state / name).unlink() if text is None else (self.state / name).write_text(str(text))
 
     def server(self, port):
+        """Simulates the startup of the server that `shoal publish` announces. The startup fails if the port is 1."""
         print(f"tries {port}")
         if port == 1:
             raise Refused("no such server")
 
     def shoal(self, line):
-        """Returns the exit code and stderr. `printed` has stdout."""
+        """Runs a `shoal` command line, and returns its exit code and stderr. Saves its stdout in `self.printed`."""
         code = main(line.split())
-        self.printed, told = self._capfd.readouterr()
-        return code, told
+        self.printed, stderr = self._capfd.readouterr()
+        return code, stderr
 
     def publish(self, port, more=""):
+        """Runs `shoal publish docs --install` with this port and `more` flags. Returns (exit code, stderr)."""
         return self.shoal(f"publish docs --port {port} --install {more}")
 
     @property
     def calls(self):
+        """The arguments of each systemctl command that has run so far, except for `systemctl show`."""
         return (self.state / "calls").read_text().splitlines()
 
     def folder(self, name="shoal-publish-docs"):
+        """Returns the folder in which shoal stores the state of the systemd unit `name`."""
         return self.home / ".local/state/shoal/installed" / self.id / name
 
     def stored(self):
-        """Returns the port of each stored line, and if it is on trial."""
+        """Returns (port, is_trial) for each saved version of the installed `shoal publish` command.
+
+        `is_trial` is true for a new version that will be rolled back if it fails.
+        """
         return [(int(line.words[3]), line.is_trial) for line in unit.UserUnit(self.folder()).read_commands().lines]
 
     def files(self):
+        """Returns the sorted relative paths of all files in the user's home directory."""
         return sorted(str(path.relative_to(self.home)) for path in self.home.rglob("*") if not path.is_dir())
 
     def unit_file(self, name="shoal-publish-docs"):
@@ -121,6 +141,7 @@ class Machine:
         return parser
 
     def start_unit(self, name="shoal-publish-docs"):
+        """Starts or restarts the systemd unit `name`, by forking a child process that runs the installed command."""
         self.end_unit()
 
         def run():
@@ -129,7 +150,9 @@ class Machine:
             os.chdir(self.home)
             os.environ.clear()
             os.environ.update(PATH=f"{self.root}/bin:{os.defpath}", XDG_SESSION_ID="of systemd", ONLY_OF_SYSTEMD="")
-            gc.disable()  # a collected file would close its number again
+            # Disable garbage collection, because finalising an inherited file object would close its descriptor number
+            # a second time.
+            gc.disable()
             os.closerange(3, 1024)
             streams = [(self.state / "journal").open("a") for _ in range(2)]
             sys.stdout, sys.stderr = streams
@@ -142,6 +165,7 @@ class Machine:
         self.pid = forked(run)
 
     def unit_exit_code(self):
+        """Waits for the process of the systemd unit to exit, and returns its exit code."""
         pid, self.pid = self.pid, None
         code = exit_code(pid)
         self.set(pid=None)
@@ -155,12 +179,14 @@ class Machine:
             self.pid = None
 
     def journal(self, awaited=""):
+        """Waits until the systemd unit's output contains the text `awaited`, and returns the whole output."""
         path = self.state / "journal"
         wait_for(lambda: path.exists() and awaited in path.read_text())
         return path.read_text()
 
 
 def wait_for(holds):
+    """Polls until the function `holds` returns true, and fails after 10 seconds."""
     until = time.monotonic() + 10
     while not holds():
         assert time.monotonic() < until
@@ -168,7 +194,11 @@ def wait_for(holds):
 
 
 def forked(work):
-    """Returns the pid of a child that exits with the result of `work`."""
+    """Runs the function `work` in a forked child process, and returns the child's pid.
+
+    The child's exit code is the function's result, or 99 if the function raises. SIGALRM kills the child after 10
+    seconds.
+    """
     if pid := os.fork():
         return pid
     code = 99
@@ -188,16 +218,19 @@ def exit_code(pid):
 
 @pytest.fixture
 def children():
+    """Returns helper functions to fork a child process, to wait for its exit code, and to poll a condition."""
     return SimpleNamespace(forked=forked, exit_code=exit_code, wait_for=wait_for)
 
 
 @pytest.fixture
 def machine(monkeypatch, capfd):
-    root = Path(tempfile.mkdtemp(prefix="shoal-")).resolve()  # the path of a socket must be short
+    """Yields a fake systemd machine in a temporary folder, and patches shoal's installer to use that machine."""
+    # Create the folder without `tmp_path`, because the path of a Unix socket must be short.
+    root = Path(tempfile.mkdtemp(prefix="shoal-")).resolve()
     machine = Machine(root, capfd)
 
     def run(line, **how):
-        done = subprocess.run(line, **how)  # noqa: PLW1510 - as the caller says
+        done = subprocess.run(line, **how)  # noqa: PLW1510 - the caller passes `check`
         if line[2] == "restart":
             machine.start_unit(line[-1].removesuffix(".service"))
         return done

@@ -1,4 +1,4 @@
-"""Key managers of several agents, between which the tests deliver the sections."""
+"""A fake cluster for tests of how agents distribute and rotate their gossip encryption keys."""
 
 from random import Random
 
@@ -14,12 +14,21 @@ OLD = b"\1" * 32
 
 
 class Cluster:
-    """Nodes with one-byte numbers. `spread` delivers the section of each node to all running nodes."""
+    """The encryption key managers of several nodes, with simulated gossip between them.
+
+    Each node is identified by a number below 256. By that number, `nodes` holds its key manager, `sections` the key
+    report that it gossips, and `states` its membership state, such as alive or dead.
+    """
 
     def __init__(self):
         self.nodes, self.sections, self.states = {}, {}, {}
 
     def add(self, number, *keys, state=None):
+        """Adds a node with these encryption keys (by default, the key `OLD`), and returns its key manager.
+
+        `state` is the node's state directory, if it should store its keys on disk.
+        """
+
         def publish(payload):
             held = self.sections.get(number)
             if held is None or held.payload != payload:
@@ -43,13 +52,14 @@ class Cluster:
         )  # fmt: skip
 
     def tell_forged(self, payload):
-        """Delivers this section to all nodes, as from a member 9 that an attacker controls."""
+        """Delivers `payload` to all nodes as the gossiped key report of node 9, which plays an attacker."""
         version = self.sections[9].version + 1 if 9 in self.sections else 1
         self.sections[9] = Section(1, version, section_digest(payload), payload)
         for node in self.nodes.values():
             node.handle_key_report(self.member(9, State.ALIVE))
 
     def spread(self):
+        """Runs four rounds of gossip, each of which delivers every node's key report to all nodes that are alive."""
         for _ in range(4):
             for number, node in self.nodes.items():
                 if self.states[number] is State.ALIVE:
@@ -59,7 +69,7 @@ class Cluster:
                     node.publish_key_report()
 
     def rings(self):
-        """Returns the key ring of each node, after all sections have spread and removed keys have expired."""
+        """Lets gossip converge and removed keys expire, and then returns the encryption keys of each node."""
         self.spread()
         for node in self.nodes.values():
             node.drop_removed_keys()
