@@ -77,7 +77,8 @@ class FakeMachine:
             gpus = expand_gpu_groups([DeviceGroup(kind="gpu", vram_mb=24576)] * gpus)
         self.gpus = gpus
         self._labels = dict(labels)
-        self.free_mb, self.gone = None, set()
+        self.free_mb = None
+        self.gone = set()
 
     @property
     def record(self):

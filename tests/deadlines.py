@@ -77,28 +77,29 @@ def _is_in_trio():
     return True
 
 
-def _make_trio_safe_alarm_handler(fail):
-    """Returns a SIGALRM handler that calls `fail`, the handler of pytest-timeout, without breaking trio.
+def _make_trio_safe_alarm_handler(raise_timeout):
+    """Returns a SIGALRM handler that calls `raise_timeout`, the handler of pytest-timeout, without breaking trio.
 
     An exception inside trio's internals would abandon all tasks. So the first alarm that interrupts those internals
-    schedules `fail` on the event loop instead.
+    schedules `raise_timeout` on the event loop instead.
     """
-    has_cancelled = False
+    has_cancelled_tasks = False
 
-    def handler(number, frame):
-        nonlocal has_cancelled
-        if has_cancelled or not (_is_in_trio() and trio.lowlevel.currently_ki_protected()):
-            fail(number, frame)
+    def handle_alarm(signal_number, frame):
+        nonlocal has_cancelled_tasks
+        # trio marks its internals as protected from KeyboardInterrupt ("ki").
+        if not has_cancelled_tasks and _is_in_trio() and trio.lowlevel.currently_ki_protected():
+            has_cancelled_tasks = True
+            trio.lowlevel.current_trio_token().run_sync_soon(fail_all_tasks, signal_number, frame)
         else:
-            has_cancelled = True
-            trio.lowlevel.current_trio_token().run_sync_soon(fail_all_tasks, number, frame)
+            raise_timeout(signal_number, frame)
 
-    def fail_all_tasks(number, frame):
+    def fail_all_tasks(signal_number, frame):
         _print_task_stacks(trio.lowlevel.current_root_task())
-        # Raise the timeout failure. trio cancels all tasks when a `run_sync_soon` callback raises.
-        fail(number, frame)
+        # This exception cancels all tasks, as any exception from a `run_sync_soon` callback does in trio.
+        raise_timeout(signal_number, frame)
 
-    return handler
+    return handle_alarm
 
 
 def _print_task_stacks(task):

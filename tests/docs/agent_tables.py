@@ -28,30 +28,41 @@ def calls() -> str:
 
     The types of the arguments and responses are left to the OpenAPI file.
     """
-    from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.calls.table import api_for
-    from shoal.agent.api.http.openapi import documented_arguments
     from shoal.agent.api.http.routes import Routes
 
-    def arguments(call: Any) -> str:
-        names = {
-            a.name: f"**`{a.name}`**" if a.default is _REQUIRED else f"`{a.name}`" for a in documented_arguments(call)
-        }
-        if names.keys() >= _DEMAND:
-            return ", ".join([*(shown for name, shown in names.items() if name not in _DEMAND), "*demand*"])
-        return ", ".join(names.values())
-
-    everything = api_for(None).calls
-    routes = Routes(everything).routes
+    api_calls = api_for(None).calls
+    all_routes = Routes(api_calls).routes
     lines = []
-    for call in everything:
-        own = [route for route in routes if route.call is call]
-        (path,) = {route.path for route in own}
-        kind = ", a stream" if type(call).__name__ == "Stream" else ""
-        how = f"{'/'.join(route.method for route in own)} `{path}`, {call.level.name.lower()}{kind}"
-        takes = f" Takes {arguments(call)}." if arguments(call) else ""
-        lines.append(f"- `{call.name}` ({how}): {_docstring_summary(call.run)}{takes}")
+    for call in api_calls:
+        # A call may have several HTTP methods, which all have the same path.
+        routes = [route for route in all_routes if route.call is call]
+        (path,) = {route.path for route in routes}
+        methods = "/".join(route.method for route in routes)
+        stream_note = ", a stream" if type(call).__name__ == "Stream" else ""
+        access = f"{methods} `{path}`, {call.level.name.lower()}{stream_note}"
+        arguments = _format_call_arguments(call)
+        arguments_sentence = f" Takes {arguments}." if arguments else ""
+        lines.append(f"- `{call.name}` ({access}): {_docstring_summary(call.run)}{arguments_sentence}")
     return "\n".join(lines)
+
+
+def _format_call_arguments(call: Any) -> str:
+    """Returns the argument names of an API call as Markdown, with the required arguments in bold.
+
+    If the call takes all resource arguments (CPUs, memory and so on), the single word "demand" replaces them.
+    """
+    from shoal.agent.api.arguments import _REQUIRED
+    from shoal.agent.api.http.openapi import documented_arguments
+
+    markdown_by_name = {
+        argument.name: f"**`{argument.name}`**" if argument.default is _REQUIRED else f"`{argument.name}`"
+        for argument in documented_arguments(call)
+    }
+    if markdown_by_name.keys() >= _DEMAND:
+        other_arguments = [markdown for name, markdown in markdown_by_name.items() if name not in _DEMAND]
+        return ", ".join([*other_arguments, "*demand*"])
+    return ", ".join(markdown_by_name.values())
 
 
 def errors() -> str:
@@ -85,17 +96,18 @@ def settings() -> str:
     from shoal.agent.config.settings import SETTINGS, cli_flag_for
     from shoal.agent.config.validators import to_json_value
 
-    default = Config(api=attrs.evolve(Config().api, socket=""))
+    default_config = Config(api=attrs.evolve(Config().api, socket=""))
 
-    def shown(section: str, key: str) -> str:
-        value = default.written(section, key)
+    def format_default(section: str, key: str) -> str:
+        value = default_config.written(section, key)
+        # The manual explains the default socket paths in the text below the table.
         if (section, key) in {("api", "socket"), ("api", "http_socket")}:
             return "see below"
-        plain = to_json_value(value)
-        return f"`{json.dumps(plain)}`" if plain not in ("", None, []) else ""
+        json_value = to_json_value(value)
+        return "" if json_value in ("", None, []) else f"`{json.dumps(json_value)}`"
 
     rows = [
-        (f"`{section}.{key}`", shown(section, key), f"`{cli_flag_for(section, key)}`", setting.help)
+        (f"`{section}.{key}`", format_default(section, key), f"`{cli_flag_for(section, key)}`", setting.help)
         for section, keys in SETTINGS.items()
         for key, setting in keys.items()
     ]

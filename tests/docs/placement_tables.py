@@ -123,38 +123,46 @@ def banded_keys() -> str:
 
 
 def score_terms() -> str:
-    """Returns a Markdown table of the components of a node's placement score, with the points from `rules/score.py`."""
-    from shoal.placement.rules import apple_turboquant
-    from shoal.placement.rules import score as s
+    """Returns a Markdown table of the components of a node's placement score, with the points from `rules/score.py`.
+
+    The table has one column for each of the two scoring formulas, which are named `weighted` and `documented`.
+    """
+    from shoal.placement.rules import apple_turboquant, score
 
     def format_points(points: dict[str, int]) -> str:
         return ", ".join(f"{name} {number}" for name, number in points.items())
 
-    (_, most_verified, most_announced), *_, (_, least_verified, least_announced) = apple_turboquant.TURBOQUANT_POINTS
-    gpu = (
-        f"best GPU: {s._GPU_BASE}, {s._GPU_PER_BACKEND} for each preferred backend, 1 for each GiB up to "
-        f"{s._GPU_MAX_VRAM_POINTS}; half for an Intel GPU without a backend; at most {s._MAX_GPU}"
-    )
+    # The points for TurboQuant support depend on the context length. The first tier has the most, the last the fewest.
+    _, most_verified, most_announced = apple_turboquant.TURBOQUANT_POINTS[0]
+    _, least_verified, least_announced = apple_turboquant.TURBOQUANT_POINTS[-1]
     turboquant = (
         f"if the task prefers it, by context length: {least_verified} to {most_verified} when verified, "
         f"otherwise {least_announced} to {most_announced}"
     )
-    unified = f"if wanted: {s._UNIFIED}, up to {s._MAX_CLASS} by class, "
-    unified += f"{apple_turboquant.UNIFIED_POINTS} for verified TurboQuant"
+    gpu = (
+        f"best GPU: {score._GPU_BASE}, {score._GPU_PER_BACKEND} for each preferred backend, 1 for each GiB up to "
+        f"{score._GPU_MAX_VRAM_POINTS}; half for an Intel GPU without a backend; at most {score._MAX_GPU}"
+    )
+    unified_memory = (
+        f"if wanted: {score._UNIFIED}, up to {score._MAX_CLASS} by class, "
+        f"{apple_turboquant.UNIFIED_POINTS} for verified TurboQuant"
+    )
+    load = f"-{score._LOAD_SCALE} for each unit per core above {score._FREE_LOAD}, at most -{score._MAX_LOAD}"
+    skew = f"-{score._SKEW_MIN} to -{score._SKEW_MAX} if the task makes `ClusterState.reservations` less even"
     rows = [
-        ("memory", f"1 for each {s._MB_PER_POINT} MiB that are free, at most {s._MAX_RAM}", "the same"),
-        ("cores", f"1 for each, at most {s._MAX_CORES}", "the same"),
-        ("pressure level", format_points(s._PRESSURE), "the same"),
-        ("local", f"{s._LOCAL} for the local node", "the same"),
-        ("GPU", gpu, f"{s._MAX_GPU} for any GPU"),
+        ("memory", f"1 for each {score._MB_PER_POINT} MiB that are free, at most {score._MAX_RAM}", "the same"),
+        ("cores", f"1 for each, at most {score._MAX_CORES}", "the same"),
+        ("pressure level", format_points(score._PRESSURE), "the same"),
+        ("local", f"{score._LOCAL} for the local node", "the same"),
+        ("GPU", gpu, f"{score._MAX_GPU} for any GPU"),
         ("TurboQuant", turboquant, "always as if verified"),
-        ("unified memory", unified, "nothing for TurboQuant"),
-        ("fast link", f"{s._FAST_LINK} for another node that is reached by a fast link", "none"),
-        ("network", format_points(s._NETWORK), "none"),
-        ("memory stalls", f"-{s._PSI_SHARE} for each percent, at most -{s._MAX_PSI}", "none"),
-        ("load", f"-{s._LOAD_SCALE} for each unit per core above {s._FREE_LOAD}, at most -{s._MAX_LOAD}", "none"),
-        ("storage", f"-{s._HDD} for a heavy task on a hard disk", "none"),
-        ("failures", f"-{s.SOFT_FAILURE_PENALTY} for each recent failure that does not block", "none"),
-        ("skew", f"-{s._SKEW_MIN} to -{s._SKEW_MAX} if the task makes `ClusterState.reservations` less even", "none"),
+        ("unified memory", unified_memory, "nothing for TurboQuant"),
+        ("fast link", f"{score._FAST_LINK} for another node that is reached by a fast link", "none"),
+        ("network", format_points(score._NETWORK), "none"),
+        ("memory stalls", f"-{score._PSI_SHARE} for each percent, at most -{score._MAX_PSI}", "none"),
+        ("load", load, "none"),
+        ("storage", f"-{score._HDD} for a heavy task on a hard disk", "none"),
+        ("failures", f"-{score.SOFT_FAILURE_PENALTY} for each recent failure that does not block", "none"),
+        ("skew", skew, "none"),
     ]
     return table(("term", "points by `weighted`", "by `documented`"), rows)

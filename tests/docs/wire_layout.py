@@ -140,19 +140,24 @@ def section_kinds():
 
 def limits():
     """Yields a table row (what is limited, the limit) for each limit on the load that other nodes can cause."""
-    members = Settings.lan().max_members
     yield "size of a stream frame", f"{codec.MAX_STREAM_BYTES >> 20} MiB"
-    part = f"{item_parser.SLICE_BYTES >> 10} KiB"
-    yield "part of a long message that is applied in one turn", part
-    reserve = f"the last {100 // rate_limits._ENTRIES_PER_RESERVED_ENTRY} % only for nodes that answered a ping"
-    yield "ids in the table", f"`max_members`, {members}; {reserve}"
-    sections = f"{rate_limits.SECTION_BYTES_PER_MEMBER >> 10} KiB for each of `max_members`"
-    yield "bytes of all sections, except of members that answered this node", sections
-    of_one = f"{rate_limits.NEW_IDS_PER_SENDER_SECOND} a second from one member's gossip"
-    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_PER_SECOND} a second; {of_one}"
-    yield "datagrams from one host and port", f"{rate_limits.PACKETS_PER_SECOND} a second"
-    per_handshake = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.REQUEST_TIMEOUT_SECONDS:g} s each"
+    yield "part of a long message that is applied in one turn", f"{item_parser.SLICE_BYTES >> 10} KiB"
+
+    max_members = Settings.lan().max_members
+    reserved_percent = 100 // rate_limits._ENTRIES_PER_RESERVED_ENTRY
     yield (
-        "TLS handshakes",
-        f"{invitations.MAX_HANDSHAKES_PER_SECOND} a second, {tcp.MAX_CONNECTIONS} at once; {per_handshake}",
+        "ids in the table",
+        f"`max_members`, {max_members}; the last {reserved_percent} % only for nodes that answered a ping",
     )
+    yield (
+        "bytes of all sections, except of members that answered this node",
+        f"{rate_limits.SECTION_BYTES_PER_MEMBER >> 10} KiB for each of `max_members`",
+    )
+
+    per_sender = f"{rate_limits.NEW_IDS_PER_SENDER_SECOND} a second from one member's gossip"
+    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_PER_SECOND} a second; {per_sender}"
+    yield "datagrams from one host and port", f"{rate_limits.PACKETS_PER_SECOND} a second"
+
+    all_handshakes = f"{invitations.MAX_HANDSHAKES_PER_SECOND} a second, {tcp.MAX_CONNECTIONS} at once"
+    per_handshake = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.REQUEST_TIMEOUT_SECONDS:g} s each"
+    yield "TLS handshakes", f"{all_handshakes}; {per_handshake}"

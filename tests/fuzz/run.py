@@ -46,24 +46,36 @@ def fuzz(name: str) -> None:
     atheris.Fuzz()
 
 
-def run(name: str, seconds: int, corpus: Path, found: Path) -> bool:
+def run(name: str, seconds: int, corpus: Path, failures_dir: Path) -> bool:
     """Fuzzes the named target in a child process, prints a summary, and returns True if no failure was found.
 
     Inputs that reach new code are kept under `corpus`. Inputs that cause a failure are saved in `failures_dir`.
     """
-    inputs = corpus / name
-    inputs.mkdir(parents=True, exist_ok=True)
+    inputs_dir = corpus / name
+    inputs_dir.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(targets.TARGETS[name]().seeds()):
-        (inputs / f"seed-{number}").write_bytes(data)
-    command = [sys.executable, __file__, "--one", name, f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES}"]
-    limits = [f"-timeout={ONE_INPUT_SECONDS}", f"-rss_limit_mb={MEMORY_MIB}", f"-artifact_prefix={found}/{name}-"]
-    done = subprocess.run([*command, *limits, str(inputs)], capture_output=True, text=True, check=False)
-    runs, covered = _DONE.findall(done.stderr), _COVERED.findall(done.stderr)
-    if done.returncode == 0 and runs and covered:
-        print(f"{name}: {runs[-1][0]} runs in {runs[-1][1]} s, {covered[-1][0]} edges, {covered[-1][2]} inputs kept")
+        (inputs_dir / f"seed-{number}").write_bytes(data)
+
+    libfuzzer_options = [
+        f"-max_total_time={seconds}",
+        f"-max_len={INPUT_BYTES}",
+        f"-timeout={ONE_INPUT_SECONDS}",
+        f"-rss_limit_mb={MEMORY_MIB}",
+        f"-artifact_prefix={failures_dir}/{name}-",
+    ]
+    command = [sys.executable, __file__, "--one", name, *libfuzzer_options, str(inputs_dir)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    # libFuzzer prints its statistics to stderr, and the last report has the final numbers.
+    run_reports = _DONE.findall(result.stderr)
+    coverage_reports = _COVERED.findall(result.stderr)
+    if result.returncode == 0 and run_reports and coverage_reports:
+        run_count, elapsed_seconds = run_reports[-1]
+        edge_count, _, corpus_size = coverage_reports[-1]
+        print(f"{name}: {run_count} runs in {elapsed_seconds} s, {edge_count} edges, {corpus_size} inputs kept")
         return True
-    print(f"{name}: FAILED with {done.returncode}\n{done.stdout[-2000:]}{done.stderr[-3000:]}")
-    for file in sorted(found.glob(f"{name}-*")):
+    print(f"{name}: FAILED with {result.returncode}\n{result.stdout[-2000:]}{result.stderr[-3000:]}")
+    for file in sorted(failures_dir.glob(f"{name}-*")):
         print(f"again: python tests/fuzz/run.py --input {file} {name}")
     return False
 

@@ -135,14 +135,16 @@ def drawn(tree, targets, seed):
     `targets` are pairs of a file's path and a line number or None. For a whole file, each mutable expression gives one
     mutant, chosen at random. For a single line, all possible mutants are yielded.
     """
-    chance, choices = Random(seed), []
+    random = Random(seed)
+    selected = []
     for path, only_line in targets:
         source = (tree / path).read_text()
-        for ((line, _), _), changes in _find_possible_mutations(source).items():
+        for (start_position, _), mutations in _find_possible_mutations(source).items():
+            line, _ = start_position
             if only_line is None:
-                choices.append((path, line, source, chance.choice(changes)))
+                selected.append((path, line, source, random.choice(mutations)))
             elif only_line == line:
-                choices += [(path, line, source, change) for change in changes]
-    chance.shuffle(choices)
-    for path, line, source, change in choices:
-        yield Mutant(path, line, source, _apply_mutation(source, *change))
+                selected += [(path, line, source, mutation) for mutation in mutations]
+    random.shuffle(selected)
+    for path, line, source, mutation in selected:
+        yield Mutant(path, line, source, _apply_mutation(source, *mutation))

@@ -80,13 +80,15 @@ class Scratch:
 
         Returns the exit code, or None if the process times out after `seconds`.
         """
-        variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-        variables["PATH"] = os.pathsep.join((str(self._python.parent), os.environ["PATH"]))
-        variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+        # Drop variables such as PYTHONPATH, which could make the process import the unmutated code.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+        environment["PATH"] = os.pathsep.join((str(self._python.parent), os.environ["PATH"]))
+        environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
         with self.log.open("w") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            line = [self._python, "-P", *arguments]
-            self._child = child = subprocess.Popen(line, cwd=self.tree, env=variables, process_group=0, **streams)
+            argv = [self._python, "-P", *arguments]
+            child = subprocess.Popen(argv, cwd=self.tree, env=environment, process_group=0, **streams)
+            self._child = child
         if sys.platform == "linux":
             resource.prlimit(child.pid, resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
         try:
@@ -94,6 +96,7 @@ class Scratch:
         except subprocess.TimeoutExpired:
             return None
         finally:
+            # Stop the process if it is still running, and kill anything that it has left in its process group.
             self.interrupt()
 
     def interrupt(self):

@@ -38,6 +38,10 @@ def failure(name, path=""):
     return OSError(number, os.strerror(number), path)
 
 
+def _is_dict_with_key(value, key):
+    return isinstance(value, Mapping) and key in value
+
+
 class PretendReader:
     """A fake read-only file system, built from a dict that maps absolute paths to their contents.
 
@@ -54,22 +58,24 @@ class PretendReader:
         self._entries = {}
         self._children = {}
         paths = [path for path in description if path.startswith("/")]
-        # Register the symbolic links first, the shallowest first, because other paths may lead through them.
+
+        # Register the symbolic links first, in order of depth, because other paths may lead through them.
         for path in sorted(paths, key=lambda path: path.count("/")):
             value = description[path]
-            if isinstance(value, Mapping) and "symlink" in value:
-                real = self._resolve_symlinks(path, last=False)
-                self._links[real] = value["symlink"]
-                self._note(real)
+            if _is_dict_with_key(value, "symlink"):
+                real_path = self._resolve_symlinks(path, last=False)
+                self._links[real_path] = value["symlink"]
+                self._note(real_path)
+
         for path in paths:
             value = description[path]
-            if value is None or (isinstance(value, Mapping) and "symlink" in value):
+            if value is None or _is_dict_with_key(value, "symlink"):
                 continue
-            real = self._resolve_symlinks(path)
-            self._entries[real] = contents(value)
-            self._note(real)
-            if isinstance(value, Mapping) and "dir" in value:
-                self._children.setdefault(real, set()).update(value["dir"])
+            real_path = self._resolve_symlinks(path)
+            self._entries[real_path] = contents(value)
+            self._note(real_path)
+            if _is_dict_with_key(value, "dir"):
+                self._children.setdefault(real_path, set()).update(value["dir"])
 
     def _note(self, path):
         """Adds `path` to the listing of its parent directory, and does the same for each of its ancestors."""
@@ -146,19 +152,21 @@ class PretendNvml:
         self._absent = module is None or (isinstance(module, Mapping) and "error" in module)
 
     def call(self, name, *arguments, version=None):
-        """Returns or raises the configured result of the NVML function `name` for these arguments.
-
-        If no result is configured, initialisation, shutdown and the lookup of a device get plausible defaults. Other
-        functions fail as not supported.
-        """
+        """Returns or raises the configured result of the NVML function `name` for these arguments."""
         if self._absent:
             raise NvmlFault(LIBRARY_NOT_FOUND)
         if name in self._missing or version in self._missing:
             raise NvmlFault(FUNCTION_NOT_FOUND)
-        words = [str(argument) for argument in arguments] + ([f"version={version}"] if version is not None else [])
-        key = f"{name}({','.join(words)})" if words else name
+
+        # Results are configured under a key that looks like the call, such as "nvmlDeviceGetName(0)".
+        argument_texts = [str(argument) for argument in arguments]
+        if version is not None:
+            argument_texts.append(f"version={version}")
+        key = f"{name}({','.join(argument_texts)})" if argument_texts else name
         if key in self._calls:
             return self._result(self._calls[key])
+
+        # Give default results for the calls that need no configuration. A machine with no NVML results has no NVML.
         if name == "nvmlInit":
             if not self._calls:
                 raise NvmlFault(LIBRARY_NOT_FOUND)
@@ -166,6 +174,7 @@ class PretendNvml:
         if name == "nvmlShutdown":
             return None
         if name == "nvmlDeviceGetHandleByIndex":
+            # A GPU's index serves as its handle.
             return arguments[0]
         raise NvmlFault(NOT_SUPPORTED)
 

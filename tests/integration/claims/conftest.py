@@ -25,9 +25,12 @@ class Lab:
     """
 
     def __init__(self, nursery, folder, *, has_key=False):
-        self._nursery, self.folder = nursery, folder
-        self._agents, self._stops, self._tables = {}, {}, {}
-        self._key = {"key_file": str(folder / "gossip.key")} if has_key else {}
+        self._nursery = nursery
+        self.folder = folder
+        self._agents = {}
+        self._stop_events = {}
+        self._config_sections_by_node = {}
+        self._key_settings = {"key_file": str(folder / "gossip.key")} if has_key else {}
         if has_key:
             (folder / "gossip.key").touch(0o600)
             (folder / "gossip.key").write_bytes(base64.b64encode(os.urandom(32)))
@@ -35,16 +38,18 @@ class Lab:
     def __getitem__(self, name):
         return self._agents[name]
 
-    async def add(self, name, gpus=0, *, known=True, rack=None, **tables):
+    async def add(self, name, gpus=0, *, known=True, rack=None, **config_sections):
         """Starts a new node with 8 CPUs, 64 GiB of memory and `gpus` GPUs of 24 GiB each. Returns its agent.
 
         If `known` is true, waits until all nodes know each other. `rack` sets the node's label "rack". Further keywords
         are sections of the agent's configuration.
         """
         labels = {"os": "linux", "ram_mb": 65536, "cpu_count": 8, "cpu_usable_milli": 8000}
-        labels |= {"gpu_nvidia": True, "gpu_count": gpus, "gpu_vram_mb": 24576} if gpus else {}
-        labels |= {} if rack is None else {"rack": rack}
-        self._tables[name] = {"labels": labels, **tables}
+        if gpus:
+            labels |= {"gpu_nvidia": True, "gpu_count": gpus, "gpu_vram_mb": 24576}
+        if rack is not None:
+            labels["rack"] = rack
+        self._config_sections_by_node[name] = {"labels": labels, **config_sections}
         return await self.start(name, known=known)
 
     async def start(self, name, *, known=True):
@@ -52,15 +57,16 @@ class Lab:
 
         If `known` is true, waits until all nodes know each other.
         """
-        tables = dict(self._tables[name])
+        overrides = dict(self._config_sections_by_node[name])
         seeds = [address_text(agent.address) for agent in self._agents.values()]
-        node = {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False}
+        node_defaults = {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False}
+        api_defaults = {"socket": str(self.folder / f"{name}.sock"), "group": "no-such-group"}
         config = {
-            "node": node | tables.pop("node", {}),
-            "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": seeds, **self._key},
-            "api": {"socket": str(self.folder / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
+            "node": node_defaults | overrides.pop("node", {}),
+            "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": seeds, **self._key_settings},
+            "api": api_defaults | overrides.pop("api", {}),
             "detect": {"enabled": False},
-            **tables,
+            **overrides,
         }
         self._agents[name] = await self._nursery.start(self._run, name, Config.of(config))
         if known:
@@ -76,17 +82,19 @@ class Lab:
         )
 
     async def _run(self, name, config, task_status):
-        stop, stopped = self._stops[name] = trio.Event(), trio.Event()
+        stop_requested = trio.Event()
+        stopped = trio.Event()
+        self._stop_events[name] = stop_requested, stopped
         async with open_agent(config) as agent:
             task_status.started(agent)
-            await stop.wait()
+            await stop_requested.wait()
         stopped.set()
 
     async def stop(self, name):
         """Stops an agent without announcing its departure, so that the other nodes see it as a crash."""
         del self._agents[name]
-        stop, stopped = self._stops.pop(name)
-        stop.set()
+        stop_requested, stopped = self._stop_events.pop(name)
+        stop_requested.set()
         await stopped.wait()
 
     async def call(self, name, call, /, **arguments):
@@ -111,14 +119,17 @@ class Lab:
         Identical requests share one queue entry, and all of their ids are returned. A leftover queue entry that no
         request uses any more also contributes its claim id.
         """
-        tickets = [ticket.request for name in self._agents for ticket in self.books(name).wait_queue]
-        groups = {ticket.ticket for ticket in tickets}
-        waiters = [
-            each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting_requests()
+        queue_entries = [entry.request for name in self._agents for entry in self.books(name).wait_queue]
+        queued_group_ids = {entry.ticket for entry in queue_entries}
+        queued_requests = [
+            request
+            for agent in self._agents.values()
+            for request in agent._agent.api.coordinator.waitlist.waiting_requests()
+            if request.wait_group_id in queued_group_ids
         ]
-        placed = [waiter for waiter in waiters if waiter.wait_group_id in groups]
-        left_behind = [ticket for ticket in tickets if all(ticket.ticket != waiter.wait_group_id for waiter in placed)]
-        return {each.claim_id for each in (*placed, *left_behind)}
+        active_group_ids = {request.wait_group_id for request in queued_requests}
+        leftover_entries = [entry for entry in queue_entries if entry.ticket not in active_group_ids]
+        return {request.claim_id for request in (*queued_requests, *leftover_entries)}
 
     async def until(self, holds):
         """Polls until the function `holds` returns true. It has no timeout of its own."""
@@ -144,13 +155,15 @@ def open_lab(tmp_path):
     """
 
     @contextlib.asynccontextmanager
-    async def open_lab(*, has_key=False, **nodes):
-        with_traceback = [structlog.processors.format_exc_info]
-        with structlog.testing.capture_logs(with_traceback) as log, trio.fail_after(PATIENCE):
+    async def open_lab(*, has_key=False, **gpus_by_node):
+        log_processors = [structlog.processors.format_exc_info]
+        with structlog.testing.capture_logs(log_processors) as log, trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 lab = Lab(nursery, tmp_path, has_key=has_key)
-                for name, gpus in nodes.items():
-                    await lab.add(name, gpus, known=name == list(nodes)[-1])
+                for name, gpus in gpus_by_node.items():
+                    # Wait for the nodes to know each other only once, after the last node has started.
+                    is_last_node = name == list(gpus_by_node)[-1]
+                    await lab.add(name, gpus, known=is_last_node)
                 yield lab
                 for name in list(lab._agents):
                     nursery.start_soon(functools.partial(lab.stop, name))

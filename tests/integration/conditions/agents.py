@@ -42,24 +42,33 @@ def running_cluster(directory, labels_by_name):
     with contextlib.ExitStack() as stack:
         agents = []
         for name, labels in labels_by_name.items():
-            agents.append(stack.enter_context(agent_thread(directory, name, labels, agents)))
+            agents.append(stack.enter_context(agent_thread(directory, name, labels, seeds=agents)))
+
+        # Wait until every agent has the labels and the measurements of all nodes. Every test node has the label "lab",
+        # and `node.age` is the age of a node's measurements.
         for agent in agents:
             agent.wait(len(labels_by_name), PATIENCE, requirement="lab, has(node.age)")
-        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
-        runner = stack.enter_context(asyncio.Runner())
-        awaiting = aio.Client(client.socket_path, PATIENCE)
-        handles = {"client": client, "replica": client.replica(), "aio": awaiting, "aio replica": awaiting.replica()}
 
-        def finished(result):
-            return runner.run(result) if inspect.iscoroutine(result) else result
+        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
+        asyncio_runner = stack.enter_context(asyncio.Runner())
+        async_client = aio.Client(client.socket_path, PATIENCE)
+        clients = {
+            "client": client,
+            "replica": client.replica(),
+            "aio": async_client,
+            "aio replica": async_client.replica(),
+        }
+
+        def run_if_coroutine(result):
+            return asyncio_runner.run(result) if inspect.iscoroutine(result) else result
 
         view = agents[0].view
         yield SimpleNamespace(
             directory=directory,
             client=client,
-            handles=handles | {"embedded": agents[0]},
+            handles=clients | {"embedded": agents[0]},
             nodes={"view": view, "records": view.records, "members": client.members()},
-            finished=finished,
+            finished=run_if_coroutine,
         )
-        for handle in handles.values():
-            finished(handle.close())
+        for open_client in clients.values():
+            run_if_coroutine(open_client.close())

@@ -71,28 +71,35 @@ def move_copies_to_count_option(arguments):
 # Adapters for the functions of the library `shoal.placement`.
 
 
-def call_library_function(function, source, cluster, arguments):
+def call_library_function(function, node_format, cluster, arguments):
     """Calls a function of `shoal.placement` on the cluster's nodes, and returns the chosen nodes and warnings.
 
-    `source` selects the format in which the nodes are passed: "view", "records" or "members".
+    `node_format` selects the format in which the nodes are passed: "view", "records" or "members".
     """
+    nodes = cluster.nodes[node_format]
+
+    # Convert the test's arguments, which are written for a client, to those that the library takes.
     arguments = move_copies_to_count_option(arguments)
-    nodes = cluster.nodes[source]
-    subject = arguments.pop("task", arguments.pop("require", ""))
+    requirement = arguments.pop("require", "")
+    task_or_requirement = arguments.pop("task", requirement)
     for name, parse in (("options", options_from_map), ("policy", policy_from_map)):
         if isinstance(arguments.get(name), dict):
             arguments[name] = parse(arguments[name], name)
     if "now" in inspect.signature(function).parameters:
         arguments["now"] = 0.0
+
+    # `reasons_against` checks a single node, which counts as chosen if there is no reason to exclude it.
     if function is placement.reasons_against:
-        return Outcome([node.name for node in nodes if not function(node, subject)], None)
-    match result := function(nodes, subject, **arguments):
+        return Outcome([node.name for node in nodes if not function(node, task_or_requirement)], warnings=None)
+
+    result = function(nodes, task_or_requirement, **arguments)
+    match result:
         case placement.Decision():
             return Outcome(names(result.chosen), result.warnings)
         case placement.Explanation():
             return Outcome(names(result.chosen), result.hints)
         case placement.Filtered():
-            return Outcome(names(result.eligible), None)
+            return Outcome(names(result.eligible), warnings=None)
     return Outcome(names(result.nodes))
 
 
@@ -121,12 +128,12 @@ def library():
 # Adapters for the methods of the Python clients.
 
 
-def call_query_method(method, handle, cluster, arguments):
+def call_query_method(method, client_type, cluster, arguments):
     """Calls a read-only client method, such as `find` or `place`, and returns the chosen nodes and the warnings.
 
-    `method` is the method's name, and `handle` names the type of client, such as "aio".
+    `method` is the method's name, and `client_type` names the type of client, such as "aio".
     """
-    result = cluster.finished(getattr(cluster.handles[handle], method)(**move_copies_to_count_option(arguments)))
+    result = cluster.finished(getattr(cluster.handles[client_type], method)(**move_copies_to_count_option(arguments)))
     is_replaced = isinstance(arguments.get("task"), placement.Task) and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
         decision = placement.select_best_node(cluster.nodes["members"], result)
@@ -149,12 +156,12 @@ def held(cluster, context_manager):
         return value
 
 
-def call_reserve_method(method, handle, cluster, arguments):
+def call_reserve_method(method, client_type, cluster, arguments):
     """Reserves resources and releases them again. Returns the nodes that granted them, and the warnings.
 
-    `method` is "reserve" or "reserve_group", and `handle` names the type of client, such as "aio".
+    `method` is "reserve" or "reserve_group", and `client_type` names the type of client, such as "aio".
     """
-    shoal = cluster.handles[handle]
+    shoal = cluster.handles[client_type]
     try:
         if method == "reserve":
             claims = [held(cluster, shoal.reserve(**arguments))]
@@ -198,29 +205,47 @@ def call_for_each_node(call, cluster, arguments):
 
 
 def clients():
-    """Yields an entry point for each client method that chooses nodes, on the types of client that are tested."""
-    finding = ("require", "options", "copies", *AMOUNTS)
-    placing = (*finding, "task", "policy")
-    reserving = ("require", "options", "task", "node", "model", *AMOUNTS)
-    for handle in ("client", "aio", "replica", "aio replica", "embedded"):
-        for method, takes in (
-            ("find", finding),
-            ("find_suitable_nodes", finding[:3]),
-            ("place", placing),
-            ("situation", placing),
+    """Yields an `Entry` (a way to call shoal in a test) for each client method that chooses nodes."""
+    query_arguments = ("require", "options", "copies")
+    find_arguments = (*query_arguments, *AMOUNTS)
+    place_arguments = (*find_arguments, "task", "policy")
+    reserve_arguments = ("require", "options", "task", "node", "model", *AMOUNTS)
+
+    # Test the read-only methods on every type of client.
+    for client_type in ("client", "aio", "replica", "aio replica", "embedded"):
+        for method, argument_names in (
+            ("find", find_arguments),
+            ("find_suitable_nodes", query_arguments),
+            ("place", place_arguments),
+            ("situation", place_arguments),
         ):
-            yield Entry(f"method {method} of {handle}", takes, functools.partial(call_query_method, method, handle))
-        explain = functools.partial(call_query_method, "explain", handle)
-        yield Entry(f"method explain of {handle}", (*finding, "task"), explain, accepts=lacks_task_or_requirement)
-    for handle in ("client", "aio", "embedded"):
-        for method, takes in (("reserve", reserving), ("reserve_group", (*reserving, "copies", "strategy"))):
-            call = functools.partial(call_reserve_method, method, handle)
-            yield Entry(f"method {method} of {handle}", takes, call, needs_amount=True)
-    for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
-        on_each = functools.partial(call_for_each_node, call)
+            call = functools.partial(call_query_method, method, client_type)
+            yield Entry(f"method {method} of {client_type}", argument_names, call)
+        call = functools.partial(call_query_method, "explain", client_type)
         yield Entry(
-            f"method {method}", ("require", *AMOUNTS), on_each, needs_amount=True, accepts=lambda it: not it.asks
+            f"method explain of {client_type}", (*find_arguments, "task"), call, accepts=lacks_task_or_requirement
         )
+
+    # Test the methods that reserve resources on the blocking client, the async client and the embedded agent.
+    for client_type in ("client", "aio", "embedded"):
+        for method, argument_names in (
+            ("reserve", reserve_arguments),
+            ("reserve_group", (*reserve_arguments, "copies", "strategy")),
+        ):
+            call = functools.partial(call_reserve_method, method, client_type)
+            yield Entry(f"method {method} of {client_type}", argument_names, call, needs_amount=True)
+
+    # `claim` and `hold` address a single node, so call them for each node in turn. That loop skips the restricted node
+    # "nas", so leave out the test cases that ask for that node.
+    for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
+        yield Entry(
+            f"method {method}",
+            ("require", *AMOUNTS),
+            functools.partial(call_for_each_node, call),
+            needs_amount=True,
+            accepts=lambda condition: not condition.asks,
+        )
+
     for method, call in (("place_claim", call_place_claim_method), ("place with claim", call_place_method_with_claim)):
         yield Entry(f"method {method}", ("require", "options", "task", "policy", *AMOUNTS), call)
 
@@ -233,17 +258,19 @@ def new_id():
 
 
 def read_outcome_and_release_claims(cluster, response):
-    """Returns the chosen nodes and the warnings in an API response, and releases any claims that the call obtained."""
+    """Returns the chosen nodes and the warnings in an API response, and releases any claims that it granted."""
     explanation = response.get("explanation") or {}
-    if {"claims", "claim", "granted"}.isdisjoint(response):
-        rows = response.get("nodes", explanation.get("chosen", ()))
+    is_query_response = {"claims", "claim", "granted"}.isdisjoint(response)
+    if is_query_response:
+        chosen = response.get("nodes", explanation.get("chosen", ()))
     else:
-        rows = [
-            row for row in response.get("claims", [response.get("claim", response)]) if row and row.get("granted", True)
-        ]
-        for row in rows:
-            cluster.client.release(row["claim_id"], node=row["node_id"])
-    return Outcome([row["name"] for row in rows], [*response.get("warnings", ()), *explanation.get("hints", ())])
+        # Depending on the call, the response has a list of claims, has one claim, or is itself the claim.
+        claims = response.get("claims", [response.get("claim", response)])
+        chosen = [claim for claim in claims if claim and claim.get("granted", True)]
+        for claim in chosen:
+            cluster.client.release(claim["claim_id"], node=claim["node_id"])
+    warnings = [*response.get("warnings", ()), *explanation.get("hints", ())]
+    return Outcome([node["name"] for node in chosen], warnings)
 
 
 def make_api_call(name, cluster, arguments):
@@ -261,22 +288,25 @@ def flags_of(cluster, arguments, copies_flag="--copies"):
 
     `copies_flag` is the flag with which the command takes the number of copies.
     """
-    words = ["--socket", cluster.client.socket_path]
+    argv = ["--socket", cluster.client.socket_path]
+    renamed_flags = {"node": "--on", "copies": copies_flag}
     for name, value in arguments.items():
         if name == "task":
+            # A task in plain text is a positional argument. A structured task is passed in a JSON file.
             file = cluster.directory / "task.json"
             file.write_text(json.dumps(value))
-            words += [value] if isinstance(value, str) else ["--file", str(file)]
+            argv += [value] if isinstance(value, str) else ["--file", str(file)]
         elif name == "options":
-            words += shlex.split(format_rules_as_flags(value))
-            words += [f"--fallback={text}" for text in value.get("fallbacks", ())]
+            argv += shlex.split(format_rules_as_flags(value))
+            argv += [f"--fallback={text}" for text in value.get("fallbacks", ())]
         elif name == "resources":
-            words += [f"--resource={counter}={amount}" for counter, amount in value.items()]
+            argv += [f"--resource={resource}={amount}" for resource, amount in value.items()]
         elif name == "policy":
-            words += ["--rank", value["rank"]]
+            argv += ["--rank", value["rank"]]
         else:
-            words += [{"node": "--on", "copies": copies_flag}.get(name, f"--{name.replace('_', '-')}"), str(value)]
-    return words
+            flag = renamed_flags.get(name, f"--{name.replace('_', '-')}")
+            argv += [flag, str(value)]
+    return argv
 
 
 def run_shoal_command(command, cluster, arguments):
@@ -306,23 +336,30 @@ def can_be_given_to_job(condition):
 
 
 def api_and_command_entry_points():
-    """Yields an entry point for each API call and each `shoal` command that chooses nodes without running a job."""
-    usual = ("options", "copies", *AMOUNTS)
-    for name, more in (("find", ("require", "selector")), ("place", ("task", "policy")), ("explain", ("require",))):
-        yield Entry(f"call {name}", (*usual, *more), functools.partial(make_api_call, name), accepts=is_plain)
-    takes = (*usual, "require", "task", "policy", "node", "strategy")
-    yield Entry("call reserve", takes, functools.partial(make_api_call, "reserve"), needs_amount=True, accepts=is_plain)
-    for name, more in (("find", ("selector",)), ("place", ("task", "policy", "model")), ("explain lab", ("model",))):
-        yield Entry(
-            f"command {name}",
-            (*usual, "require", *more),
-            functools.partial(run_shoal_command, name),
-            accepts=can_be_given_as_flags,
-        )
-    claim = functools.partial(run_shoal_command, "claim --anywhere")
-    yield Entry(
-        "command claim", (*usual, "require", "model", "strategy"), claim, needs_amount=True, accepts=can_be_given_to_job
-    )
+    """Yields an `Entry` (a way to call shoal in a test) for each API call and command that chooses nodes.
+
+    Commands that run a job are covered separately.
+    """
+    common_arguments = ("options", "copies", *AMOUNTS)
+
+    api_queries = {"find": ("require", "selector"), "place": ("task", "policy"), "explain": ("require",)}
+    for name, extra_arguments in api_queries.items():
+        call = functools.partial(make_api_call, name)
+        yield Entry(f"call {name}", (*common_arguments, *extra_arguments), call, accepts=is_plain)
+
+    reserve_arguments = (*common_arguments, "require", "task", "policy", "node", "strategy")
+    call = functools.partial(make_api_call, "reserve")
+    yield Entry("call reserve", reserve_arguments, call, needs_amount=True, accepts=is_plain)
+
+    query_commands = {"find": ("selector",), "place": ("task", "policy", "model"), "explain lab": ("model",)}
+    for command, extra_arguments in query_commands.items():
+        call = functools.partial(run_shoal_command, command)
+        argument_names = (*common_arguments, "require", *extra_arguments)
+        yield Entry(f"command {command}", argument_names, call, accepts=can_be_given_as_flags)
+
+    claim_arguments = (*common_arguments, "require", "model", "strategy")
+    call = functools.partial(run_shoal_command, "claim --anywhere")
+    yield Entry("command claim", claim_arguments, call, needs_amount=True, accepts=can_be_given_to_job)
 
 
 # Adapters for submitting jobs and for supervising workers.
@@ -335,27 +372,31 @@ class Composed(BaseException):
     """
 
 
-def reserve_nodes_for_job(kind, cluster, request_arguments):
+def reserve_nodes_for_job(kind, cluster, arguments):
     """Returns the nodes that a job would get, and the warnings, without running the job.
 
     `kind` is "function submit", "command submit" or "command exec". The submission is intercepted once shoal has built
     the job's specification. The job's resource request is then sent to the agent, as the job queue would send it.
     """
 
-    def stop(*arguments):
-        specs = (getattr(argument, "spec", argument) for argument in arguments)
-        raise Composed(next(spec for spec in specs if isinstance(spec, JobSpec)))
+    def abort_with_job_spec(*call_arguments):
+        # Depending on the patched function, an argument is the `JobSpec` or has it in the attribute `spec`.
+        candidates = (getattr(argument, "spec", argument) for argument in call_arguments)
+        raise Composed(next(spec for spec in candidates if isinstance(spec, JobSpec)))
 
     with (
-        mock.patch("shoal.agent.jobs.submitting.submit_batch", stop),
-        mock.patch("shoal.agent.cli.commands.jobs.submit.validate_and_enqueue", stop),
-        mock.patch("shoal.agent.cli.commands.jobs.exec.JobStarter", stop),
+        mock.patch("shoal.agent.jobs.submitting.submit_batch", abort_with_job_spec),
+        mock.patch("shoal.agent.cli.commands.jobs.submit.validate_and_enqueue", abort_with_job_spec),
+        mock.patch("shoal.agent.cli.commands.jobs.exec.JobStarter", abort_with_job_spec),
         mock.patch("threading.stack_size"),
-        pytest.raises(Composed) as composed,
+        pytest.raises(Composed) as aborted,
     ):
-        start_job(kind, cluster, request_arguments)
-    request = build_reserve_call_arguments(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
-    return read_outcome_and_release_claims(cluster, cluster.client.call("reserve", request | {"claim_id": new_id()}))
+        start_job(kind, cluster, arguments)
+
+    job_spec = aborted.value.args[0]
+    request = build_reserve_call_arguments(job_spec, new_id(), [], is_submitted=kind != "command exec")
+    response = cluster.client.call("reserve", request | {"claim_id": new_id()})
+    return read_outcome_and_release_claims(cluster, response)
 
 
 def start_job(kind, cluster, arguments):

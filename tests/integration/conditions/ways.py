@@ -64,26 +64,40 @@ ALWAYS = "hipaa | cpu_count>=1"
 
 
 def requirements():
-    """Yields test cases that pass a requirement on node labels in each possible form: as text, object or task."""
-    for text, holds in (WORDS | TERMS).items():
-        built = parse_requirement(text)
-        yield Condition("require", {"require": text}, holds)
-        yield Condition("require an object", {"require": built}, holds)
-        yield Condition("requirement as the task", {"task": built}, holds)
-        yield Condition("requirement of a Task", {"task": Task(requirement=built)}, holds)
-        yield Condition("requirement of a map", {"task": {"requirement": text}}, holds)
-        for task in (built, Task(requirement=built), {"requirement": text}):
-            yield Condition("the task's beside require", {"task": task, "require": ALWAYS}, holds)
+    """Yields test cases that pass a requirement on node labels in each possible form: as text, object or task.
+
+    Each test case has the name of its form, the request's arguments, and a predicate for the correct nodes.
+    """
+    for text, is_correct_node in (WORDS | TERMS).items():
+        parsed = parse_requirement(text)
+        yield Condition("require", {"require": text}, is_correct_node)
+        yield Condition("require an object", {"require": parsed}, is_correct_node)
+        yield Condition("requirement as the task", {"task": parsed}, is_correct_node)
+        yield Condition("requirement of a Task", {"task": Task(requirement=parsed)}, is_correct_node)
+        yield Condition("requirement of a map", {"task": {"requirement": text}}, is_correct_node)
+
+        # If a request has both `task` and `require`, both must apply. Put the requirement into one of the two, and
+        # something that every node satisfies into the other.
+        for task in (parsed, Task(requirement=parsed), {"requirement": text}):
+            yield Condition("the task's beside require", {"task": task, "require": ALWAYS}, is_correct_node)
         for task in ("compile", infer_requirements("compile"), Task(requirement=ALWAYS), parse_requirement(ALWAYS)):
-            yield Condition("require beside a task", {"task": task, "require": text}, holds)
-    for text, holds in TERMS.items():
-        yield Condition("requirement as text", {"task": text}, holds)
-        yield Condition("requirement as description", {"task": {"description": text}}, holds)
-        yield Condition("term in a sentence", {"task": f"compile it on {text}"}, holds, warning=text.split()[0])
-    for text, holds in VALUES.items():
-        way = "price" if text.startswith("price") else "series"
-        yield Condition(f"{way} in require", {"require": text}, holds)
-        yield Condition(f"{way} in a Task", {"task": Task(requirement=parse_requirement(text))}, holds)
+            yield Condition("require beside a task", {"task": task, "require": text}, is_correct_node)
+
+    # Pass the requirement where a task's description in English is expected. Inside a sentence, shoal may ignore the
+    # requirement if it gives a warning.
+    for text, is_correct_node in TERMS.items():
+        yield Condition("requirement as text", {"task": text}, is_correct_node)
+        yield Condition("requirement as description", {"task": {"description": text}}, is_correct_node)
+        first_word = text.split()[0]
+        yield Condition("term in a sentence", {"task": f"compile it on {text}"}, is_correct_node, warning=first_word)
+
+    # Compare labels that hold a decimal price or a kernel version.
+    for text, is_correct_node in VALUES.items():
+        value_type = "price" if text.startswith("price") else "series"
+        task = Task(requirement=parse_requirement(text))
+        yield Condition(f"{value_type} in require", {"require": text}, is_correct_node)
+        yield Condition(f"{value_type} in a Task", {"task": task}, is_correct_node)
+
     yield Condition("price in a selector", {"selector": "price<0.5", "require": ALWAYS}, equal("price", "0.45"))
     yield Condition("selector", {"selector": "rack=b", "require": ALWAYS}, equal("rack", "b"))
 
@@ -92,40 +106,55 @@ def amounts():
     """Yields test cases that request CPUs, memory, GPUs or a custom resource, in each possible syntax."""
     # With the factor 1, the large node "box" has enough resources. With the factor 32, no node has enough.
     for factor in (1, 32):
-        cpus, gib, gpus = 12 * factor, 20 * factor, 2 * factor
-        # Each tuple gives one amount as a keyword argument, as a `Demand` and in English, and then a predicate for the
-        # nodes that have this amount.
-        stated = (
-            ({"cpus": cpus}, Demand(cpus_milli=cpus * 1000), f"compile on {cpus} cores", at_least("cpu_count", cpus)),
-            ({"memory": f"{gib}GiB"}, Demand(memory_mb=gib << 10), f"{gib} GiB of RAM", at_least("ram_mb", gib << 10)),
-            ({"gpus": gpus}, Demand(gpu_milli=gpus * 1000), f"train on {gpus} GPUs", at_least("gpu_count", gpus)),
-            (
-                {"gpu_memory": f"{gib}GiB"},
-                Demand(gpu_memory_mb=gib << 10),
-                f"a GPU with {gib} GiB",
-                at_least("gpu_vram_mb", gib << 10),
-            ),
-            ({"resources": {"seats": factor}}, Demand(counters={"seats": factor}), "", at_least("seats", factor)),
-        )
-        for keywords, demand, words, holds in stated:
-            (name,) = keywords
-            other = {"memory": "1GiB"} if name == "cpus" else {"cpus": 1}
-            yield Condition(f"amount of {name}", keywords, holds)
-            yield Condition("amount of a Task", {"task": Task(demand=demand)}, holds)
-            yield Condition("replaced amount", {"task": Task(demand=demand), **other}, holds, warning=name)
-            if words:
-                for task in (words, {"description": words}, infer_requirements(words)):
-                    yield Condition(f"amount in a {type(task).__name__}", {"task": task}, holds)
-                yield Condition("amount in words beside a keyword", {"task": words, **other}, holds)
-                yield Condition("named order", {"task": words, "policy": {"rank": "banded"}}, holds, warning="banded")
+        cpus = 12 * factor
+        gib = 20 * factor
+        mib = gib << 10
+        gpus = 2 * factor
+        has_cpus = at_least("cpu_count", cpus)
+        has_memory = at_least("ram_mb", mib)
+        has_gpus = at_least("gpu_count", gpus)
+        has_gpu_memory = at_least("gpu_vram_mb", mib)
+        has_seats = at_least("seats", factor)
+
+        for keywords, demand, description, has_enough in (
+            ({"cpus": cpus}, Demand(cpus_milli=cpus * 1000), f"compile on {cpus} cores", has_cpus),
+            ({"memory": f"{gib}GiB"}, Demand(memory_mb=mib), f"{gib} GiB of RAM", has_memory),
+            ({"gpus": gpus}, Demand(gpu_milli=gpus * 1000), f"train on {gpus} GPUs", has_gpus),
+            ({"gpu_memory": f"{gib}GiB"}, Demand(gpu_memory_mb=mib), f"a GPU with {gib} GiB", has_gpu_memory),
+            ({"resources": {"seats": factor}}, Demand(counters={"seats": factor}), "", has_seats),
+        ):
+            yield from _conditions_for_one_amount(keywords, demand, description, has_enough)
+
         for field in ("min_free_ram_mb", "memory_request_mb"):
-            yield Condition("amount in a field", {"task": Task(**{field: gib << 10})}, at_least("ram_mb", gib << 10))
+            yield Condition("amount in a field", {"task": Task(**{field: mib})}, has_memory)
+
+        # shoal must infer the number of GPUs from vLLM's flag for tensor parallelism.
         command = f"vllm serve Qwen/Qwen2.5-7B -tp {gpus}"
         for task in (command, Task(command=command), {"command": command.split()}):
-            yield Condition(
-                f"amount in the command of a {type(task).__name__}", {"task": task}, at_least("gpu_count", gpus)
-            )
+            yield Condition(f"amount in the command of a {type(task).__name__}", {"task": task}, has_gpus)
+
+    # A keyword may lower the amount that the task's description asks for, but only with a warning.
     yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, nobody, warning="99 GPUs")
+
+
+def _conditions_for_one_amount(keywords, demand, description, has_enough):
+    """Yields test cases that request the same amount of one resource in different syntaxes.
+
+    The amount is given three times: as a dict with one keyword argument, as a `Demand`, and as a `description` in
+    English, which may be empty. `has_enough` is a predicate for the nodes that have this amount.
+    """
+    (resource,) = keywords
+    other_resource = {"memory": "1GiB"} if resource == "cpus" else {"cpus": 1}
+    yield Condition(f"amount of {resource}", keywords, has_enough)
+    yield Condition("amount of a Task", {"task": Task(demand=demand)}, has_enough)
+    # A resource keyword may replace the task's whole `Demand`, but only with a warning about the dropped resource.
+    yield Condition("replaced amount", {"task": Task(demand=demand), **other_resource}, has_enough, warning=resource)
+    if not description:
+        return
+    for task in (description, {"description": description}, infer_requirements(description)):
+        yield Condition(f"amount in a {type(task).__name__}", {"task": task}, has_enough)
+    yield Condition("amount in words beside a keyword", {"task": description, **other_resource}, has_enough)
+    yield Condition("named order", {"task": description, "policy": {"rank": "banded"}}, has_enough, warning="banded")
 
 
 def model_and_tool_conditions():
@@ -155,26 +184,39 @@ def nodes():
 
 def groups():
     """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
+    # The unrestricted nodes are in three racks, so three copies fit into distinct racks, and four do not.
     for copies in (3, 4):
-        given = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
-        yield Condition("anti-affinity", given, together=distinct("rack"))
+        arguments = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
+        yield Condition("anti-affinity", arguments, together=distinct("rack"))
+
+    # The option `same` requires the nodes of all copies to have the same value of a label.
     for label in ("rack", "bays"):
-        given = {"copies": 2, "options": {"same": [label]}}
-        yield Condition("same", given, together=shared(label))
-        yield Condition("same, on several nodes", given | {"strategy": "strict_spread"}, together=shared(label))
-    given = {"copies": 3, "strategy": "strict_spread", "options": {"same": ["rack"]}}
-    yield Condition("same, on several nodes", given, together=shared("rack"))
+        arguments = {"copies": 2, "options": {"same": [label]}}
+        yield Condition("same", arguments, together=shared(label))
+        yield Condition("same, on several nodes", arguments | {"strategy": "strict_spread"}, together=shared(label))
+
+    # These two requests are impossible: no rack has three nodes, and no node has the label "shelf".
+    arguments = {"copies": 3, "strategy": "strict_spread", "options": {"same": ["rack"]}}
+    yield Condition("same, on several nodes", arguments, together=shared("rack"))
     yield Condition("same", {"copies": 2, "options": {"same": ["shelf"]}}, nobody)
+
     yield Condition("spread", {"copies": 3, "options": {"spread": {"label": "rack"}}}, together=distinct("rack"))
     yield Condition("prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, equal("bays", 2))
-    beside = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
-    yield Condition("spread beside placed", {"options": beside}, equal("rack", "b"), only=(" of ", "call "))
-    for rack in "bz":
-        given = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
-        yield Condition("fallback", given, equal("rack", rack))
-    for words in ("train on an L40", "compile it on arm64"):
-        given = {"task": words, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
-        yield Condition(f"fallback beside {words}", given, equal("rack", "c"))
+
+    # Copies already run in the racks a and c, so spreading must choose rack b. `only` limits this test case to the
+    # library, the methods that are tested on several client types, and the API calls.
+    options = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
+    yield Condition("spread beside placed", {"options": options}, equal("rack", "b"), only=(" of ", "call "))
+
+    # No node is in rack y, so the fallback requirement applies. Rack b exists, and rack z does not.
+    for rack in ("b", "z"):
+        arguments = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
+        yield Condition("fallback", arguments, equal("rack", rack))
+
+    # The task's own needs still apply with a fallback. Of the two fallback racks, only rack c has this hardware.
+    for description in ("train on an L40", "compile it on arm64"):
+        arguments = {"task": description, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
+        yield Condition(f"fallback beside {description}", arguments, equal("rack", "c"))
 
 
 def closed_nodes():

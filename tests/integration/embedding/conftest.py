@@ -21,47 +21,47 @@ async def until(holds):
 
 @pytest.fixture
 def pair(tmp_path):
-    """Returns a function that runs a cluster of two agents for `async with`. The second agent has two GPUs.
+    """Returns a function that runs a cluster of two agents for `async with`. The second agent has two GPUs."""
 
-    `sealed=True` encrypts the gossip, and `api` adds to the second agent's `[api]` settings.
-
-    The block receives `(ask, first_agent, second_agent)`. `await ask(function)` calls `function(client)` in a thread,
-    with a blocking client of the first agent, and returns the result.
-    """
-
-    def config(name, sealed, **tables):
-        gossip = {"bind": "127.0.0.1:0", "profile": "local", **tables.pop("gossip", {})}
-        if sealed:
+    def build_config(name, is_encrypted, **sections):
+        gossip = {"bind": "127.0.0.1:0", "profile": "local", **sections.pop("gossip", {})}
+        if is_encrypted:
             gossip["key_file"] = str(tmp_path / "key")
         return Config.of(
             {
                 "node": {"name": name, "state_dir": str(tmp_path / name), "leave_on_stop": False},
                 "gossip": gossip,
-                "api": {"socket": str(tmp_path / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
+                "api": {"socket": str(tmp_path / f"{name}.sock"), "group": "no-such-group", **sections.pop("api", {})},
                 "detect": {"enabled": False},
-                **tables,
+                **sections,
             }
         )
 
     @contextlib.asynccontextmanager
     async def pair(*, sealed=False, api=None):
+        """Starts two agents, waits until they know each other, and yields (call_with_client, first, second).
+
+        `sealed=True` encrypts the gossip, and `api` adds to the second agent's `[api]` settings.
+        """
         (tmp_path / "key").write_text("c2hvYWwgdGVzdHMgdXNlIHRoaXMga2V5IG9mIDMyIGI=\n")
         (tmp_path / "key").chmod(0o600)
-        two = config("two", sealed, labels=GPUS, api=api or {})
-        async with open_agent(two) as second:
-            one = config("one", sealed, gossip={"seeds": [address_text(second.address)]})
-            async with open_agent(one) as first:
+        second_config = build_config("two", sealed, labels=GPUS, api=api or {})
+        async with open_agent(second_config) as second:
+            first_config = build_config("one", sealed, gossip={"seeds": [address_text(second.address)]})
+            async with open_agent(first_config) as first:
                 await until(lambda: len(first.view) == len(second.view) == 2)
                 await until(lambda: all(record.capabilities and record.vitals for record in first.view))
 
-                async def ask(use, socket=one.api.socket):
-                    def work():
+                async def call_with_client(function, socket=first_config.api.socket):
+                    """Runs `function(client)` in a thread with a blocking client, by default of the first agent."""
+
+                    def connect_and_call():
                         with Client(socket) as client:
-                            return use(client)
+                            return function(client)
 
                     with trio.fail_after(PATIENCE):
-                        return await trio.to_thread.run_sync(work)
+                        return await trio.to_thread.run_sync(connect_and_call)
 
-                yield ask, first, second
+                yield call_with_client, first, second
 
     return pair

@@ -38,14 +38,13 @@ def detected():
     from shoal.capabilities.probes.access.timed_calls import CallOutcome
     from shoal.capabilities.survey import PROBES, merge_outcomes
 
-    def facts(description):
+    def detect_values(description):
         machine = PRETEND(description)
-        detection = merge_outcomes(
-            {
-                name: CallOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
-                for name, function in PROBES.items()
-            }
-        )
+        outcomes = {}
+        for name, probe_function in PROBES.items():
+            findings = ProbeRun(name, machine.reader, machine.facades).run(probe_function)
+            outcomes[name] = CallOutcome(findings, None, 0.0)
+        detection = merge_outcomes(outcomes)
         return {**detection.vitals, **detection.engines, **detection.record.labels}
 
-    return facts
+    return detect_values

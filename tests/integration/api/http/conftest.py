@@ -87,16 +87,13 @@ async def http_api(nursery, backend, http_path):
     entries.
     """
     api = api_for(backend)
-    port = loopback.open_tcp_listener(("127.0.0.1", 0))
-    api.port = port.sock.getsockname()[1]
+    tcp_listener = loopback.open_tcp_listener(("127.0.0.1", 0))
+    api.port = tcp_listener.sock.getsockname()[1]
     with structlog.testing.capture_logs() as logs:
         api.logs = logs
-        await nursery.start(
-            Server(
-                api, open_listener(http_path, "no-such-group"), protocol=build_http_api_protocol(api, loopback=False)
-            ).run
-        )
-        await nursery.start(Server(api, port, protocol=build_http_api_protocol(api, loopback=True)).run)
+        unix_listener = open_listener(http_path, "no-such-group")
+        await nursery.start(Server(api, unix_listener, protocol=build_http_api_protocol(api, loopback=False)).run)
+        await nursery.start(Server(api, tcp_listener, protocol=build_http_api_protocol(api, loopback=True)).run)
         yield api
 
 

@@ -56,59 +56,83 @@ class Scene:
     """
 
     def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), revision=None, **service):
-        self.core, self.now = Reconciler("me", ServiceSpec("w", count, **service), revision), 0.0
-        self.workers, self.free, self.is_busy = list(workers), free, is_busy
-        self.supervisors, self.closed, self.vacating, self.isolated_on, self.lines = supervisors, {}, (), None, []
-        self.other_users, self.suits, self.warnings, self.starts = (), "abcd", [], []
+        """Creates a supervisor that wants `count` workers, and runs it for half a second of simulated time.
+
+        Node names are single letters, and `free` lists the nodes with capacity for a worker.
+        """
+        self.core = Reconciler("me", ServiceSpec("w", count, **service), revision)
         self.origins = StartOrigins()
+        self.now = 0.0
+
+        self.workers = list(workers)
+        self.supervisors = supervisors
+        self.other_users = ()
+        self.free = free
+        self.is_busy = is_busy
+        # The nodes that could fit a worker once the other work on them has finished.
+        self.suits = "abcd"
+        # The nodes that take no new workers, each with the reason.
+        self.closed = {}
+        # The nodes on which a stopped worker still holds its resources.
+        self.vacating = ()
+        # The supervisor's own node if it has lost contact with all other nodes, or else None.
+        self.isolated_on = None
+        # Further fields for the supervisor's input (`ServiceView`), such as `has_requests`.
         self.demand = {}
-        """More fields of the view."""
+
+        # All messages that the supervisor has reported, including its warnings.
+        self.lines = []
+        self.warnings = []
+        # The `StartWorker` actions that the supervisor has taken.
+        self.starts = []
         self.run(0.5)
 
     def run(self, seconds=STEP):
         """Runs the supervisor for `seconds` of simulated time, and returns its actions as strings.
 
-        Examples are "start a" (start a worker on node a), "withdraw 1" (cancel the first launch) and "end a1" (stop
+        Examples are "start a" (start a worker on node a), "withdraw 1" (cancel launch number 1) and "end a1" (stop
         worker a1). "start None" starts a worker without choosing a node.
         """
-        orders = []
+        actions = []
         for _ in range(round(seconds / STEP)):
             view = ServiceView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
             view = view._replace(other_users=self.other_users, **self.demand)
-            orders += self.core.reconcile(view, self.now, self.origins)
+            actions += self.core.reconcile(view, self.now, self.origins)
+            # If the supervisor is asking for free nodes, answer in the same time step.
             if search := self.core.pending_search:
-                names = {
-                    node: node
-                    for node in self.free
-                    if node not in search.excluded_nodes and search.only_node in (None, node)
-                }
-                clearable = [node for node in search.in_place_candidates if self.is_busy and node in self.suits]
-                orders += self.core.handle_search_result(
-                    self.found(search, FreeNodes(names, "no GPU is free", self.is_busy, clearable)), self.now
-                )
+                actions += self.core.handle_search_result(self._search_free_nodes(search), self.now)
             self.now += STEP
-        return self.told(orders)
+        return self.told(actions)
+
+    def _search_free_nodes(self, search):
+        """Answers the supervisor's search for nodes with free capacity, from the nodes that the test has set up."""
+        names_by_id = {
+            node: node for node in self.free if node not in search.excluded_nodes and search.only_node in (None, node)
+        }
+        in_place_nodes = [node for node in search.in_place_candidates if self.is_busy and node in self.suits]
+        return self.found(search, FreeNodes(names_by_id, "no GPU is free", self.is_busy, in_place_nodes))
 
     def found(self, _search, free):
         """Returns the result of the supervisor's search for free nodes. Subclasses override this hook to alter it."""
         return free
 
-    def told(self, orders):
+    def told(self, actions):
         """Returns the supervisor's actions as short strings, such as "start a", and records its messages in `lines`."""
-        told = []
-        for order in orders:
-            match order:
+        summaries = []
+        for action in actions:
+            match action:
                 case StartWorker():
-                    told.append(f"start {order.node}")
-                    self.starts.append(order)
+                    summaries.append(f"start {action.node}")
+                    self.starts.append(action)
                 case WithdrawStart():
-                    told.append(f"withdraw {order.number}")
+                    summaries.append(f"withdraw {action.number}")
                 case StopWorker():
-                    told.append(f"end {order.worker.instance}")
+                    summaries.append(f"end {action.worker.instance}")
                 case SupervisorEvent():
-                    self.lines.append(order.text)
-                    self.warnings += self.lines[-1:] if order.is_warning else []
-        return told
+                    self.lines.append(action.text)
+                    if action.is_warning:
+                        self.warnings.append(action.text)
+        return summaries
 
     def said(self, words):
         """Returns how many of the supervisor's messages contain the text `words`."""

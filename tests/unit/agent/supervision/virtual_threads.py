@@ -34,8 +34,11 @@ class VirtualThreads:
     """
 
     def __init__(self):
-        self.now, self.errors, self.threads = 0.0, [], []
-        self._waiters, self._is_closed = [], False
+        self.now = 0.0
+        self.errors = []
+        self.threads = []
+        self._waiters = []
+        self._is_closed = False
 
     def monotonic(self):
         return self.now
@@ -67,15 +70,15 @@ class VirtualThreads:
             threading.Thread.join(thread)
         assert not self.errors
 
-    def _enter(self, holds, seconds):
-        """Registers a thread as waiting for the predicate `holds`, with a timeout of `seconds`.
+    def _enter(self, predicate, seconds):
+        """Registers a thread as waiting for the predicate `predicate`, with a timeout of `seconds`.
 
         Returns the semaphore on which that thread must block.
         """
         gate = threading.Semaphore(0)
         is_test = threading.current_thread() not in self.threads
         self._waiters.append(
-            _WaitingThread(gate, holds, min(self.now + seconds, _HANG_TIMEOUT_SECONDS if is_test else math.inf))
+            _WaitingThread(gate, predicate, min(self.now + seconds, _HANG_TIMEOUT_SECONDS if is_test else math.inf))
         )
         return gate
 
@@ -100,6 +103,7 @@ class VirtualThreads:
             is_done = False
 
             def start(self):
+                # Queue the new thread as ready to run. It blocks on this semaphore until the clock gives it a turn.
                 self.gate = clock._enter(lambda: True, 0)
                 clock.threads.append(self)
                 super().start()

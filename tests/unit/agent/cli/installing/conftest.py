@@ -56,7 +56,8 @@ class Clock:
     tzset = staticmethod(time.tzset)
 
     def __init__(self):
-        self.now, self.at = 1000.0, {}
+        self.now = 1000.0
+        self.at = {}
 
     def monotonic(self):
         return self.now
@@ -77,15 +78,27 @@ class Machine:
     """
 
     def __init__(self, root, capfd):
-        self.root, self.home, self.state, self._capfd = root, root / "home", root / "state", capfd
-        self.clock, self.agent_socket, self.pid = Clock(), "/run/shoal/api.sock", None
+        """Creates the fake machine's folders and its fake systemctl and loginctl programs under `root`."""
+        self.root = root
+        self.home = root / "home"
+        self.state = root / "state"
+        self._capfd = capfd
+        self.clock = Clock()
+        # A test sets this path to None to simulate a machine without a running agent.
+        self.agent_socket = "/run/shoal/api.sock"
+        # The pid of the systemd unit's process, or None if the unit has not been started.
+        self.pid = None
         for folder in ("bin", "etc", "home", "state", "run/systemd/system", f"run/user/{os.getuid()}"):
             (root / folder).mkdir(parents=True)
-        for name, text in (("systemctl", SYSTEMCTL), ("loginctl", LOGINCTL)):
-            (root / "bin" / name).write_text(text.format(root=root, uid=os.getuid()))
+        for name, script in (("systemctl", SYSTEMCTL), ("loginctl", LOGINCTL)):
+            (root / "bin" / name).write_text(script.format(root=root, uid=os.getuid()))
             (root / "bin" / name).chmod(0o755)
+        # Give the machine the id "alpha".
         self.become("alpha")
-        self.set(manager="", linger="", calls="", Job="", LoadState="loaded", ActiveState="active", SubState="running")
+        # Start with systemd's user manager running, lingering enabled, and no systemctl calls recorded.
+        self.set(manager="", linger="", calls="")
+        # Set the unit's properties, which `systemctl show` reports.
+        self.set(Job="", LoadState="loaded", ActiveState="active", SubState="running")
         self.set(ExecMainStartTimestampMonotonic=int(self.clock.now * 1e6))
 
     def become(self, machine_id):
@@ -97,7 +110,10 @@ class Machine:
     def set(self, **files):
         """Sets the state of the fake systemd by writing one file for each keyword. The value None deletes the file."""
         for name, text in files.items():
-            (self.state / name).unlink() if text is None else (self.state / name).write_text(str(text))
+            if text is None:
+                (self.state / name).unlink()
+            else:
+                (self.state / name).write_text(str(text))
 
     def server(self, port):
         """Simulates the startup of the server that `shoal publish` announces. The startup fails if the port is 1."""
@@ -144,7 +160,8 @@ class Machine:
         """Starts or restarts the systemd unit `name`, by forking a child process that runs the installed command."""
         self.end_unit()
 
-        def run():
+        def run_unit_process():
+            """Sets up the forked child as systemd would, runs the installed command, and returns its exit code."""
             self.set(pid=os.getpid())
             os.umask(0o022)
             os.chdir(self.home)
@@ -154,15 +171,16 @@ class Machine:
             # a second time.
             gc.disable()
             os.closerange(3, 1024)
-            streams = [(self.state / "journal").open("a") for _ in range(2)]
-            sys.stdout, sys.stderr = streams
+            journal_files = [(self.state / "journal").open("a") for _ in range(2)]
+            sys.stdout, sys.stderr = journal_files
             try:
                 return main([INSTALLED_FLAG, str(self.folder(name))])
             finally:
+                # After the command has exited, the fake systemctl reports that the unit is waiting to be restarted.
                 self.set(SubState="auto-restart")
 
         self.set(SubState="running")
-        self.pid = forked(run)
+        self.pid = forked(run_unit_process)
 
     def unit_exit_code(self):
         """Waits for the process of the systemd unit to exit, and returns its exit code."""
@@ -185,10 +203,10 @@ class Machine:
         return path.read_text()
 
 
-def wait_for(holds):
-    """Polls until the function `holds` returns true, and fails after 10 seconds."""
+def wait_for(predicate):
+    """Polls until the function `predicate` returns true, and fails after 10 seconds."""
     until = time.monotonic() + 10
-    while not holds():
+    while not predicate():
         assert time.monotonic() < until
         time.sleep(0.005)
 
@@ -229,33 +247,38 @@ def machine(monkeypatch, capfd):
     root = Path(tempfile.mkdtemp(prefix="shoal-")).resolve()
     machine = Machine(root, capfd)
 
-    def run(line, **how):
-        done = subprocess.run(line, **how)  # noqa: PLW1510 - the caller passes `check`
-        if line[2] == "restart":
-            machine.start_unit(line[-1].removesuffix(".service"))
-        return done
+    def fake_subprocess_run(argv, **options):
+        """Runs the command. After `systemctl --user restart`, also starts the unit's process, as systemd would."""
+        result = subprocess.run(argv, **options)  # noqa: PLW1510 - the caller passes `check`
+        if argv[2] == "restart":
+            machine.start_unit(argv[-1].removesuffix(".service"))
+        return result
 
     @contextlib.contextmanager
-    def client(_path, **_how):
+    def fake_client(_path, **_options):
         if machine.agent_socket is None:
             raise Unreachable("no agent here")
         yield SimpleNamespace(hello=dict, socket_path=_path or machine.agent_socket)
 
     @contextlib.contextmanager
-    def publish(_name, *, port, **_how):
+    def fake_publish(_name, *, port, **_options):
         yield SimpleNamespace(wait=lambda: machine.server(port))
 
+    def path_under_root(path):
+        return Path(path if path.startswith(str(root)) else f"{root}{path}")
+
     monkeypatch.setenv("PATH", f"{root}/bin:{os.defpath}")
+    # The installer must remove this variable, as the fake systemctl fails if it is set.
     monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", "of another user, as after su")
     monkeypatch.chdir(root)
     monkeypatch.setattr(pwd, "getpwuid", lambda _: SimpleNamespace(pw_name="ann", pw_dir=str(machine.home)))
-    monkeypatch.setattr(unit, "Path", lambda path: Path(path if path.startswith(str(root)) else f"{root}{path}"))
-    monkeypatch.setattr(unit, "subprocess", SimpleNamespace(run=run))
+    monkeypatch.setattr(unit, "Path", path_under_root)
+    monkeypatch.setattr(unit, "subprocess", SimpleNamespace(run=fake_subprocess_run))
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(installer, "is_linger_enabled", (machine.state / "linger").exists)
-    monkeypatch.setattr(publishing, "publish", publish)
+    monkeypatch.setattr(publishing, "publish", fake_publish)
     for module in (installer, running):
-        monkeypatch.setattr(module, "Client", client)
+        monkeypatch.setattr(module, "Client", fake_client)
     for module in (installer, running, unit):
         monkeypatch.setattr(module, "time", machine.clock)
     yield machine

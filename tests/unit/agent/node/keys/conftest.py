@@ -30,16 +30,19 @@ class Cluster:
         """
 
         def publish(payload):
-            held = self.sections.get(number)
-            if held is None or held.payload != payload:
-                version = 1 if held is None else held.version + 1
+            """Saves the node's key report for the simulated gossip, with a new version number if it has changed."""
+            previous = self.sections.get(number)
+            if previous is None or previous.payload != payload:
+                version = 1 if previous is None else previous.version + 1
                 self.sections[number] = Section(1, version, section_digest(payload), payload)
 
-        node = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
-        node.connect(local_node_id=lambda: bytes([number]) * 16, members=self.members, publish=publish)
-        self.nodes[number], self.states[number] = node, State.ALIVE
-        node.publish_key_report()
-        return node
+        node_id = bytes([number]) * 16
+        key_manager = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
+        key_manager.connect(local_node_id=lambda: node_id, members=self.members, publish=publish)
+        self.nodes[number] = key_manager
+        self.states[number] = State.ALIVE
+        key_manager.publish_key_report()
+        return key_manager
 
     def members(self):
         return (self.member(number, self.states[number]) for number in self.nodes)
