@@ -56,21 +56,23 @@ class Caller:
     pid: int = 0
     """The id of the process that connected, or 0 if it is unknown."""
     attempt: str = ""
-    """The id of one attempt to get a claim from another node. See `ForwardedRequestTracker` in `node.claims.attempts`.
+    """A unique id for one attempt to get a claim from another node. It lets the requester withdraw just that attempt.
+
+    See `ForwardedRequestTracker` in `node.claims.attempts`.
     """
     user: str = ""
     """For a call forwarded from another node, the user name that the forwarding agent reported."""
     is_placed: bool = False
-    """True if this agent chose the node for the requested claim. False if the user named the node."""
+    """True if this agent's automatic node selection, rather than the user, chose the node for the requested claim."""
     skips_suspect: bool = False
     """If true, a claim request is abandoned as soon as gossip suspects that the target node has failed.
 
-    This is set when another node could grant the claim instead.
+    The agent sets this flag when another node could grant the claim instead.
     """
     watch: ClaimWatch | None = None
     """Tracks which node has not yet responded to a claim request, so that a slow node can be skipped.
 
-    This is set only while the agent searches for nodes for a request that may wait for resources.
+    The field is None except while the agent searches for nodes for a request that is allowed to queue.
     """
 
     @property
@@ -93,12 +95,13 @@ def identify_socket_peer(
 
     Raises OSError if the peer's credentials are unavailable.
     """
-    pid, uid, groups = (
-        (0, *_read_macos_peer_credentials(connection))
-        if sys.platform == "darwin"
-        else _read_linux_peer_credentials(connection)
-    )
-    calls = group_calls if group is not None and group in groups else frozenset[str]()
+    if sys.platform == "darwin":
+        pid = 0
+        uid, groups = _read_macos_peer_credentials(connection)
+    else:
+        pid, uid, groups = _read_linux_peer_credentials(connection)
+    is_group_member = group is not None and group in groups
+    calls = group_calls if is_group_member else frozenset[str]()
     return Caller(uid, groups, permission_level_for_user(uid, groups, agent_uid=agent_uid, group=group), calls, pid=pid)
 
 

@@ -37,8 +37,8 @@ class ClaimWatch:
 
     @property
     def is_abandoned(self) -> bool:
-        """True if the search was cancelled while a node's response to the claim request was overdue.
+        """True if the search for a node was cancelled while a node's response to a claim request was overdue.
 
-        The caller should then not wait for that unresponsive node to confirm that the request is withdrawn.
+        Waiting for the unresponsive node to confirm that the request is withdrawn would then be pointless.
         """
         return self.is_stalled and self.scope.cancel_called

@@ -28,7 +28,9 @@ class FairShareLimiter:
         """
         free = self.total - self.held
         held_by_user = self.held_by_uid.get(uid, 0)
-        if amount > free + overdraft or (not overdraft and held_by_user + amount > free):
+        exceeds_total = amount > free + overdraft
+        exceeds_user_limit = not overdraft and held_by_user + amount > free
+        if exceeds_total or exceeds_user_limit:
             return False
         self.held += amount
         self.held_by_uid[uid] = held_by_user + amount

@@ -17,8 +17,8 @@ from ..registry import Api
 if TYPE_CHECKING:
     from ...reserving.waitlist import WaitingRequest
 
-# The names of the API's counters that count neither a call nor an error. They are listed here so that each is exported
-# as 0 before its first event.
+# The names of the API's event counters, other than the counters for calls and errors. Listing the names here lets
+# `/metrics` export each counter as 0 before its first event.
 INCIDENTS = (
     "connections ended for an administrator", "connections turned away", "late calls of nodes", "resync",
     "slow requests", "stalled clients",
@@ -44,9 +44,10 @@ def _read_incident_counts(api: Api) -> Iterator[MetricSample]:
 def _sum_over_waiting_tasks_by_user(
     api: Api, amount_per_task: Callable[[WaitingRequest], float]
 ) -> Iterator[MetricSample]:
-    """Sums an amount, such as requested GPUs, over the waiting tasks of each user.
+    """Yields one sample per user: the sum of an amount, such as requested GPUs, over the user's queued tasks.
 
-    `amount_per_task` returns the amount for a single task of a waiting request.
+    A queued request may stand for several identical tasks. `amount_per_task` returns the amount for one task of a
+    request.
     """
     by_user: dict[str, float] = defaultdict(float)
     for waiter in api.coordinator.waitlist.waiting_requests() if api.has_coordinator else ():

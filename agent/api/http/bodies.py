@@ -29,15 +29,15 @@ def encode_json_line(value: Any) -> bytes:
     return _encode_json(value) + b"\n"
 
 
-def encode_json_chunks(answer: Answer | PagedResponse) -> Iterator[bytes]:
+def encode_json_chunks(result: Answer | PagedResponse) -> Iterator[bytes]:
     """Yields the JSON response body for the result of an API call, in chunks.
 
     A result that has several pages yields several chunks. Any other result yields exactly one chunk.
     """
-    if not isinstance(answer, PagedResponse):
-        yield encode_json_line(answer)
+    if not isinstance(result, PagedResponse):
+        yield encode_json_line(result)
         return
-    first_page = next(answer.parts)
+    first_page = next(result.parts)
     if not first_page.more:
         yield encode_json_line(first_page.as_map())
         return
@@ -46,9 +46,10 @@ def encode_json_chunks(answer: Answer | PagedResponse) -> Iterator[bytes]:
     unclosed_object = _encode_json(first_page.head)[:-1]
     comma = b"," if len(unclosed_object) > 1 else b""
     prefix = unclosed_object + comma + _encode_json(first_page.name) + b":["
-    for page in chain((first_page,), answer.parts):
+    for page in chain((first_page,), result.parts):
         for start in range(0, len(page.items), _ROWS_PER_CHUNK):
-            # Strip the brackets, so that the rows continue the list that is already open.
+            # Strip the brackets from the encoded rows, so that the rows continue the JSON list that the first chunk
+            # opened.
             yield prefix + _encode_json(page.rows(start, start + _ROWS_PER_CHUNK))[1:-1]
             prefix = b","
     yield b"]}\n"
@@ -64,9 +65,10 @@ class StreamFormat(NamedTuple):
 
 
 def _encode_server_sent_event(message: Answer) -> bytes:
-    """Encodes one message of a stream as a server-sent event (WHATWG HTML, 9.2).
+    """Encodes one message of a streaming response as a server-sent event (WHATWG HTML, 9.2).
 
-    The message's resume token becomes the event's id, so that a browser that reconnects continues where it stopped.
+    The message's `token` field, if present, marks its position in the stream. The token becomes the event's id, so that
+    a browser can resume from that position after reconnecting.
     """
     token = message.get("token")
     head = f"id: {token}\n" if token else ""

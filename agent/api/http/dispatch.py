@@ -40,7 +40,7 @@ class RoutedCall:
     call: Call
     arguments: Mapping[str, Any]
     deadline: float
-    """The time on trio's clock at which the call times out. Infinite for queries and streams."""
+    """The time on trio's clock at which the call times out. Infinite for calls that never wait, and for streams."""
 
 
 class HttpApiRouter:
@@ -85,7 +85,8 @@ class HttpApiRouter:
         query_pairs = request.query
         deadline = math.inf
         if isinstance(call, Command):
-            # Take `deadline_ms` out of the query, because it is not an argument of the call itself.
+            # Remove `deadline_ms` from the query string, because the server handles that parameter and the call does
+            # not declare it.
             deadline = _parse_deadline_parameter([pair for pair in query_pairs if pair[0] == DEADLINE.name])
             query_pairs = tuple(pair for pair in query_pairs if pair[0] != DEADLINE.name)
 

@@ -49,6 +49,7 @@ def build_status_page() -> HttpResponse:
     """
     html = (_PAGE_DIRECTORY / "page.html").read_bytes()
     hashes_by_tag = {"script": "", "style": ""}
+    # Replace each link to a CSS or JavaScript file by the file's content, and collect the hashes for the policy.
     for tag, pattern in _LINK_PATTERN_BY_TAG.items():
         for link in pattern.finditer(html):
             file_name = link[1].decode()

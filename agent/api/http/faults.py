@@ -69,8 +69,8 @@ def http_status_for_error(error_class: type[errors.ShoalError]) -> HTTPStatus:
 def encode_problem_details(fault: HttpFault) -> bytes:
     """Encodes an error as a JSON problem details body (RFC 9457).
 
-    Besides the standard members, the body has the fields that errors have on the agent's msgpack socket, such as `kind`
-    and `hint`.
+    Besides the standard fields, the body contains shoal's own error fields, such as `kind` and `hint`. Clients of the
+    agent's msgpack socket get the same error fields.
     """
     error = fault.error
     body: dict[str, Any] = {

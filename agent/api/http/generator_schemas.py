@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 # Declare all numbers as 64-bit. Without a `format`, code generators choose 32 bits, which is too small for values such
-# as Unix timestamps and node generation numbers.
+# as Unix timestamps.
 _FORMAT_BY_NUMBER_TYPE = {"integer": "int64", "number": "double"}
 _NULL = {"type": "null"}
 
@@ -42,7 +42,7 @@ def simplify_schema_for_codegen(exact_schema: Mapping[str, Any]) -> dict[str, An
 
 
 def _flatten_union_alternatives(schema: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Returns the alternatives of a union schema as a flat list. Any other schema is its own only alternative."""
+    """Returns the alternatives of a union schema as a flat list. For a schema that is no union, returns `[schema]`."""
     if "anyOf" in schema:
         return [choice for part in schema["anyOf"] for choice in _flatten_union_alternatives(part)]
     if isinstance(schema.get("type"), list):

@@ -26,17 +26,17 @@ _ANONYMOUS_CALLER = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 
 @attrs.define
 class LoopbackListener(BaseListener):
-    """A listening TCP socket for HTTP. Despite the class name, the metrics port may be on any address."""
+    """A listening TCP socket for HTTP: either the API port on loopback, or the metrics port on any address."""
 
     group: int | None = None
     missing_group: str = ""
     unavailable_address: Address | None = None
-    """The address to listen on, if this machine does not have that address yet. None once the socket is bound.
+    """The configured address, while the socket cannot be bound because this machine lacks that address. Otherwise None.
 
     While the address is missing, `sock` is only a placeholder, and the server retries the bind periodically.
     """
     purpose: str = "HTTP"
-    """The port's name in error messages: "HTTP" or "metrics". In lower case, it is also the command-line flag."""
+    """The port's name in error messages: "HTTP" or "metrics". Errors also derive the flag from it, as in `--http`."""
 
     @property
     def address(self) -> Address:

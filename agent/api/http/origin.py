@@ -3,8 +3,7 @@
 A browser sends requests on behalf of any page, even to loopback. Three headers reveal a request from another site:
 
 - `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats the agent as part of that
-  site.
-  The `Host` header then holds the site's name instead of a loopback address.
+  site. The `Host` header then holds the site's name instead of a loopback address.
 - `Origin`: browsers send it with every POST from another site, and with all requests from that site's scripts.
 - `Sec-Fetch-Site`: browsers have sent it since 2023, even for images, but only over HTTPS or to loopback. So if a proxy
   serves the agent over plain HTTP on another host, a GET request from another site can pass unnoticed.
@@ -35,7 +34,8 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
     `authority` is the requested host and port. `loopback` is true if the request arrived on the API's loopback TCP
     port.
     """
-    # Reject other host names on the loopback port, because they indicate DNS rebinding.
+    # On the loopback port, reject a host name that is not a loopback name or address, because it may indicate DNS
+    # rebinding.
     if loopback and not is_loopback(authority):
         raise HttpFault(
             HTTPStatus.MISDIRECTED_REQUEST,
@@ -54,7 +54,10 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
 
 
 def is_from_other_site(headers: Mapping[str, str]) -> bool:
-    """Returns True if the `Sec-Fetch-Site` header shows a request from another site, except for a followed link."""
+    """Returns True if the `Sec-Fetch-Site` header shows that another web site has caused this request.
+
+    Returns False for a top-level navigation, such as a link that the user followed from another site.
+    """
     return headers.get("sec-fetch-site", "none") not in _ALLOWED_FETCH_SITES and not _is_top_level_navigation(headers)
 
 

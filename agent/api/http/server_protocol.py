@@ -24,23 +24,23 @@ if TYPE_CHECKING:
 def build_http_api_protocol(api: Api, *, loopback: bool) -> ServerProtocol:
     """Returns the protocol that serves the HTTP API: on the loopback TCP port if `loopback`, else on a Unix socket."""
 
-    def dispatch() -> HttpApiRouter:
+    def create_router() -> HttpApiRouter:
         from .dispatch import HttpApiRouter
 
         return HttpApiRouter(api, loopback=loopback)
 
-    return _build_server_protocol("tcp" if loopback else "http", dispatch)
+    return _build_server_protocol("tcp" if loopback else "http", create_router)
 
 
 def build_monitoring_protocol(api: Api) -> ServerProtocol:
     """Returns the protocol that serves metrics and health checks on the metrics port (setting `api.metrics`)."""
 
-    def dispatch() -> MonitoringRouter:
+    def create_router() -> MonitoringRouter:
         from .dispatch import MonitoringRouter
 
         return MonitoringRouter(api)
 
-    return _build_server_protocol("metrics", dispatch)
+    return _build_server_protocol("metrics", create_router)
 
 
 def _build_server_protocol(name: str, create_router: Callable[[], HttpApiRouter | MonitoringRouter]) -> ServerProtocol:

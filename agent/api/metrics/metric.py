@@ -55,7 +55,8 @@ def declare_metric(
 ) -> Metric[Source]:
     """Declares a counter if the name ends with `_total`, and otherwise a gauge.
 
-    If the name ends with `_seconds` or `_bytes`, apart from `_total`, that suffix becomes the metric's unit.
+    The unit is also taken from the name: "seconds" for `x_seconds` or `x_seconds_total`, and likewise "bytes". Other
+    names have no unit.
     """
     kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
     suffix = name.removesuffix("_total").rpartition("_")[2]

@@ -6,6 +6,7 @@ const DIALOG_POLL_MS = 3000;
 // The id and fetched data of the node whose dialog is open, or null.
 let openDialog = null;
 
+// Describes the bars for a node's CPUs, memory and custom resources.
 function resourceBars(n) {
   const { cpus, memory_mb: memory, ...counters } = capacityOf(n).pools,
     load = loadOf(n),
@@ -36,6 +37,7 @@ function resourceBars(n) {
   );
 }
 
+// Returns the CPU bar's segments for an overloaded node. The red segment is at least a quarter of the node's CPUs.
 function overloadSegments(n) {
   const { claimed, total } = capacityOf(n).pools.cpus;
   return { claimed, overloaded: Math.max(total - claimed, total / 4) };

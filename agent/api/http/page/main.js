@@ -14,6 +14,7 @@ let redrawTimer = 0,
   nextRedrawAt = 0,
   typingTimer = 0;
 
+// Returns the nodes whose name, state, hardware or users match every word in the filter box.
 function applyNodeFilter(nodes) {
   const words = $("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
   const text = (n) =>

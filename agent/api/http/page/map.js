@@ -105,6 +105,7 @@ function cachedTile(n) {
   return tileCache.get(n).drawn;
 }
 
+// Describes a node's tile: a dot for each GPU or, without GPUs, bars for CPUs and memory.
 function nodeTile(n) {
   const { gpus, pools } = capacityOf(n),
     free = gpus.filter((gpu) => gpu.state === "free").length;

@@ -29,6 +29,7 @@ const MAX_EXPLAINED_NODES = 200,
   SHOWN_NAMES = 6,
   SHOWN_LINES = 3;
 
+// The latest result for the input box. If `isComplete`, nodes that are not in `fitting` are dimmed as unfit.
 const placement = { fitting: new Set(), best: null, isComplete: false, queryCount: 0 };
 
 // Parses the user's input into arguments for the `place` call. Throws if a flag is unknown or has no value.
