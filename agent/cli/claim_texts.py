@@ -10,8 +10,8 @@ from .output import TableRow, format_age_ms
 
 # A GPU is shown as idle only after it has been unused for this many seconds.
 _MIN_IDLE_SECONDS = 60
-# The units of a time with two parts, such as `1h59m`: (seconds in the large unit, seconds in the small unit, suffix of
-# the small unit).
+# The unit pairs for showing a time in two parts, such as `1h59m`. Each tuple holds the seconds in the large unit, the
+# seconds in the small unit, and the suffix of the small unit.
 _TIME_UNIT_PAIRS = (86400, 3600, "h"), (3600, 60, "m")
 
 
@@ -23,7 +23,7 @@ def format_gpu_share(claim: TableRow) -> str:
 def qualified_job_id(row: TableRow) -> str:
     """Returns the cluster-wide job id of a claim or waiting request, such as `17_3@gpu1`, or "" without a job."""
     job_id = row.get("job") or ""
-    # The id already includes a node name if the job queue was taken over from another node.
+    # A job id already includes a node name if another node has taken over the job's queue.
     if not job_id or "@" in job_id:
         return job_id
     return f"{job_id}@{row['holder_name']}"
@@ -36,9 +36,9 @@ def format_requested_resources(waiter: TableRow) -> str:
 
 
 def format_time_until_end(claim: TableRow) -> str:
-    """Formats the time until a claim ends, such as `1h59m`. Returns `-` if the claim lasts as long as its work.
+    """Formats the time until a claim ends, such as `1h59m`. Returns `-` if the claim has no fixed end.
 
-    Older agents do not report when a claim ends, so the time until its lease expires is shown instead.
+    Older agents do not report when a claim ends, so the time until the claim's lease expires is shown instead.
     """
     seconds = claim.get("ends_s", claim.get("expires_s"))
     # Show long times in two units. People plan by this time, so 1h59m must not be shortened to 1h.
@@ -58,7 +58,7 @@ def format_gpu_idle_time(row: TableRow) -> str:
 
 
 def format_stop_reason(claim: TableRow) -> str:
-    """Returns why a claim's work has been told to stop: "cancelled" or "time limit". Returns "" otherwise."""
+    """Returns why a claim is in its grace period before shutdown ("cancelled" or "time limit"), or else ""."""
     if claim.get("cancelled"):
         return "cancelled"
     return "time limit" if claim.get("stopping") else ""
@@ -70,17 +70,9 @@ def format_claim_details(claim: TableRow) -> str:
     Returns "" if the claim has none of these details.
     """
     ending = "" if claim.get("ends_s") is None else f"ends in {format_time_until_end(claim)}"
-    details = ", ".join(
-        filter(
-            None,
-            (
-                qualified_job_id(claim) and f"job {qualified_job_id(claim)}",
-                claim["note"],
-                format_gpu_share(claim),
-                ending,
-            ),
-        )
-    )
+    job_id = qualified_job_id(claim)
+    job = f"job {job_id}" if job_id else ""
+    details = ", ".join(filter(None, (job, claim["note"], format_gpu_share(claim), ending)))
     return f" ({details})" if details else ""
 
 

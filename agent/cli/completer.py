@@ -35,7 +35,8 @@ _FILE_METAVARS = frozenset(
 )
 # Arguments with one of these metavars are completed with the keys of node labels.
 _LABEL_METAVARS = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
-# A copy of the keys of `capabilities.values.labels.NODE_FACTS`. Importing that module would slow every completion.
+# The built-in keys that a requirement expression can test besides node labels. They are copied from
+# `capabilities.values.labels.NODE_FACTS`, because importing that module would slow every completion.
 _NODE_FACTS = ("node.address", "node.age", "node.id", "node.name", "node.state")
 # Metavars of arguments that take a comma-separated list.
 _LIST_METAVARS = frozenset({"KEYS", "GROUP_CALLS"})
@@ -53,8 +54,8 @@ def find_completions(words: Sequence[str]) -> tuple[str, list[str]]:
     candidates = _completion_candidates(previous_words, current_word)
     if candidates is None:
         return FILES, []
-    # Bash splits `a=b` into three words and replaces only the part after `=`, so for bash, cut the part up to `=` from
-    # each completion. Other shells replace the whole word.
+    # Bash splits `a=b` into three words, and replaces only the text after `=`. So if the word was split in this way,
+    # remove the `a=` from each completion. Other shells replace the whole word.
     start = len(current_word.rpartition("=")[0]) + 1 if "=" in words[-2:] else 0
     return WORDS, [word[start:] for word in sorted(set(candidates)) if word.startswith(current_word)]
 
@@ -135,7 +136,10 @@ def _find_option_taking_value(parser: Parser, word: str) -> argparse.Action | No
 
 
 def _next_positional_argument(parser: Parser, typed_words: Iterable[str]) -> argparse.Action | None:
-    """Returns the positional argument that the next word would fill, or None if the command takes no more."""
+    """Returns the positional argument that the next typed word would fill, or None if all are filled.
+
+    A final argument that accepts several values never counts as filled.
+    """
     # Count the positional arguments that were typed so far, skipping options and their values.
     filled_count = 0
     is_option_value = False
@@ -176,7 +180,7 @@ def _complete_argument_value(
             previous_words, call_name, {}, lambda response: (row[field] for row in response[list_name])
         )
 
-    # Otherwise the metavar says whether node names or label keys fit. It may list alternatives, separated by `|`.
+    # Offer node names or label keys, depending on the metavar. A metavar may list alternatives, separated by `|`.
     alternatives = set(metavar.split("|"))
     candidates: list[str] = []
     if "NODE" in alternatives:
@@ -196,13 +200,8 @@ def _complete_label_key(previous_words: Sequence[str], current_word: str, extra_
     prefix = prefix_match[0] if prefix_match is not None else ""
     if not _PARTIAL_LABEL_KEY.fullmatch(current_word[len(prefix) :]):
         return []
-    return [
-        prefix + key
-        for key in (
-            *_fetch_completions_from_agent(previous_words, "members", {"labels": True}, _extract_label_keys),
-            *extra_keys,
-        )
-    ]
+    label_keys = _fetch_completions_from_agent(previous_words, "members", {"labels": True}, _extract_label_keys)
+    return [prefix + key for key in (*label_keys, *extra_keys)]
 
 
 def _fetch_completions_from_agent(

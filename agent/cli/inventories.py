@@ -27,8 +27,8 @@ _NON_IDENTIFIER_CHARACTER = r"[^A-Za-z0-9_]"
 # Labels with these suffixes do not become Ansible groups. Their values differ on nearly every node, so each group would
 # contain a single host.
 _UNGROUPED_LABEL_SUFFIXES = ("_mb", "_milli", "hostname")
-# Names that cannot be used for a host in an Open MPI hostfile, such as the file's keywords. Open MPI accepts `-` or `_`
-# inside a keyword, so replace `-` with `_` before matching.
+# Matches names that cannot be used for a host in an Open MPI hostfile, such as the file's keywords. The pattern spells
+# keywords with `_`, but Open MPI also accepts `-`, so callers must replace `-` with `_` before matching.
 _MPI_RESERVED_NAMES = (
     r"localhost|(?:cpu|count|slots)(?:_max)?|max_(?:cpu|count|slots)|user_?name|port|rank|slot|boards"
     r"|sockets(?:_per_board)?|cores(?:_per_socket)?"
@@ -54,7 +54,7 @@ def format_mpi_hostfile(rows: Sequence[TableRow], slots_option: str | int | None
     slots_by_host: Counter[str] = Counter()
     # Open MPI cuts a host name at its first dot, so the part before the dot must be unique.
     short_name_counts = Counter(row["name"].partition(".")[0] for row in rows)
-    for row, name in zip(rows, _unique_host_names(rows), strict=True):
+    for row, name in zip(rows, _list_usable_host_names(rows), strict=True):
         is_name_usable = (
             name
             and short_name_counts[name.partition(".")[0]] == 1
@@ -71,8 +71,8 @@ def format_mpi_hostfile(rows: Sequence[TableRow], slots_option: str | int | None
 def _count_hostfile_slots(labels: TableRow, slots_option: str | int | None) -> int:
     """Returns a node's number of slots in an MPI hostfile, according to the value of `--slots`.
 
-    That value is a fixed number, `gpus` or `cpus`. By default, GPUs are counted if the node has any, and otherwise
-    CPUs.
+    `slots_option` is a fixed number, `gpus`, `cpus` or None. With None, a node that has GPUs gets one slot per GPU, and
+    any other node gets one slot per CPU.
     """
     if isinstance(slots_option, int):
         return slots_option
@@ -91,15 +91,15 @@ def format_ansible_inventory(rows: Sequence[TableRow]) -> Iterator[str]:
 
     The inventory is in YAML, because the INI format cannot stop Ansible from evaluating a value as a template.
     """
-    # The inner dicts are used as ordered sets of hosts.
+    # Map each Ansible group to its hosts. The hosts are the keys of a dict, which serves as an ordered set.
     hosts_by_group: dict[str, dict[str, None]] = {}
     yield "all:"
     yield "  hosts:" if rows else "  hosts: {}"
-    for row, name in zip(rows, _unique_host_names(rows), strict=True):
+    for row, name in zip(rows, _list_usable_host_names(rows), strict=True):
         is_name_usable = name and not re.fullmatch(_ANSIBLE_RESERVED_NAMES, name)
         host_name = name if is_name_usable else f"node-{re.sub(_NON_IDENTIFIER_CHARACTER, '_', row['node_id'])}"
         host = _format_yaml_scalar(host_name)
-        variables = _ansible_host_variables(row)
+        variables = _build_ansible_host_variables(row)
         yield f"    {host}:"
         yield from (
             f"      {key}: {_format_yaml_scalar(value)}" for key, value in variables.items() if value is not None
@@ -118,7 +118,7 @@ def format_ansible_inventory(rows: Sequence[TableRow]) -> Iterator[str]:
         yield f"    {group}: {{hosts: {{{host_entries}}}}}"
 
 
-def _ansible_host_variables(row: TableRow) -> dict[str, object]:
+def _build_ansible_host_variables(row: TableRow) -> dict[str, object]:
     """Returns a node's variables for an Ansible inventory: its IP address, its node id, and its labels."""
     labels = output.get_node_labels(row)
     variables: dict[str, object] = {"ansible_host": _node_ip_address(row), f"{_ANSIBLE_PREFIX}node_id": row["node_id"]}
@@ -139,12 +139,12 @@ def _format_yaml_scalar(value: object) -> str:
     if not isinstance(value, str):
         return output.to_printable(value)
     quoted = value.encode("unicode_escape").decode().replace('"', '\\"')
-    # Tag possible templates as `!unsafe`, because Ansible would evaluate them, including their lookups, on the control
-    # machine. Every template contains a brace, or a `#jinja2` header that sets other delimiters.
+    # Tag a possible template as `!unsafe`, because Ansible would otherwise evaluate it and run its lookups on the
+    # control machine. Every template contains either a brace or a `#jinja2` header that sets other delimiters.
     return f'!unsafe "{quoted}"' if "{" in value or "#jinja2" in value else f'"{quoted}"'
 
 
-def _unique_host_names(rows: Sequence[TableRow]) -> list[str | None]:
+def _list_usable_host_names(rows: Sequence[TableRow]) -> list[str | None]:
     """Returns each node's name, with None in place of a name that is not a valid host name or is not unique."""
     names = [row["name"] for row in rows]
     name_counts = Counter(names)

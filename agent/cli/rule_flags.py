@@ -23,7 +23,9 @@ JOB_RULE_FLAGS = tuple(map(declare_placement_rule_flag, JOB_RULES))
 
 
 def parse_placement_rule_flags(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the parsed value of each placement rule that was given as a flag, keyed by the rule's keyword.
+    """Parses the flags of placement rules, such as `--spread` and `--avoid`, into a dict of API options.
+
+    Flags that were not given are left out.
 
     Raises:
         UsageError: the value of a flag is invalid.
