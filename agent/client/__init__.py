@@ -19,5 +19,5 @@ if not TYPE_CHECKING:
 
 
 def __dir__() -> list[str]:
-    """Lists only the public names, not the modules of the package (PEP 562)."""
+    """Makes `dir()` of this package list only the public names, and not the package's modules (PEP 562)."""
     return sorted(__all__)

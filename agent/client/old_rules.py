@@ -15,9 +15,10 @@ from .placement_rules import Rule, job_rules_set_in
 
 
 def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the reply with a notice about any requested placement rules that an agent of `version` lacks.
+    """Adds a notice to the agent's reply if the request has placement rules that the agent is too old to apply.
 
-    `reply` must be an error, or the reply to a reservation of a group of claims (gang scheduling).
+    `version` is the agent's release. `reply` must be an error, or the reply to a reservation of a group of claims (gang
+    scheduling).
     """
     unsupported_rules = [rule for rule in job_rules_set_in(args["options"]) if is_older(version, rule.since)]
     if unsupported_rules and type(reply.get("err")) is dict:
@@ -36,8 +37,8 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
     rejected_rules = [
         rule for rule in unsupported_rules if rejected_argument == f"options.{rule.keyword}" and not rule.was_ignored
     ]
-    # The client sends an empty `same` option to make an old agent reject rules that it would otherwise silently ignore.
-    # So name those ignored rules instead of `same`.
+    # If the agent rejected the option `same`, report the rules that it would have silently ignored. The client sends an
+    # empty `same` with those rules only to make an old agent reject the request.
     if not rejected_rules and rejected_argument == "options.same":
         rejected_rules = [rule for rule in unsupported_rules if rule.was_ignored]
     if not rejected_rules:
@@ -49,9 +50,9 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
 
 
 def _add_ignored_rules_warning(response: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
-    """Adds a warning to a granted reservation that the old agent has ignored some placement rules.
+    """Returns a granted reservation with a warning that the agent, being too old, ignored some placement rules.
 
-    This is not an error, because existing programs have always been granted such reservations.
+    The reservation is not turned into an error, because existing programs have always been granted such reservations.
     """
     keywords = " and ".join(rule.keyword for rule in unsupported_rules)
     warning = (

@@ -58,9 +58,10 @@ class EventLoop(ABC):
 
     is_trio: bool
     identity: tuple[int, object]
-    """The process id and the underlying asyncio loop or trio token.
+    """The process id, and the underlying asyncio loop or trio token.
 
-    Tasks and sockets work only in the process and the loop that created them, so users of a loop compare this value.
+    Tasks and sockets work only in the process and the loop that created them. A client compares this value with an
+    earlier one to detect a fork or a new event loop.
     """
 
     @abstractmethod
