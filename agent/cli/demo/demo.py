@@ -104,7 +104,7 @@ def main(*, keep: bool = False) -> int:
     is_left_running = False
     try:
         try:
-            # Allow Ctrl-C only from here on, where the cleanup below is sure to run.
+            # Allow Ctrl-C only now, inside the `try` block whose `finally` clause cleans up.
             stop_signals.end_deferral()
             _run_demo_steps(cluster)
             if keep:
@@ -120,7 +120,7 @@ def main(*, keep: bool = False) -> int:
         print("\nstopping the five agents ...", file=sys.stderr)
         return INTERRUPTED
     finally:
-        # Repeat this call, in case a signal has interrupted the call above.
+        # Call `ignore_signals` a second time, because a signal may have interrupted the first call.
         stop_signals.ignore_signals()
         if not is_left_running:
             try:
@@ -188,6 +188,7 @@ def _run_demo_steps(cluster: DemoCluster) -> None:
 
     _demonstrate_node_failure(cluster, local_node)
 
+    # If this machine has real GPUs, cordon its node so that the demo's jobs are placed only on simulated GPUs.
     if cluster.client(local_node).show(local_node).get("gpu_count"):
         _print_and_flush("This machine has real GPUs, which the demo must not use.")
         _run_and_print_command(cluster, local_node, "cordon")
@@ -199,7 +200,7 @@ def _run_demo_steps(cluster: DemoCluster) -> None:
 
 
 def _start_five_agents(cluster: DemoCluster) -> str:
-    """Starts the local agent and four simulated agents, and waits until they know each other.
+    """Starts one real and four simulated agents, and waits until every agent knows all five nodes.
 
     Returns the name of the local node, which reports this machine's real hardware.
     """
@@ -348,7 +349,8 @@ def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> No
         _print_and_flush(f"The proxy's log:\n{cluster.finish_command(proxy)}")
         _print_and_flush("The supervisor's log:")
         supervisor_log = cluster.finish_command(supervisor).splitlines()
-        # Hide the message about the lost worker's exit, which a node that had really lost power could not report.
+        # Hide the log line about the exit of the worker that "lost power". A node that had really lost power could not
+        # report that exit.
         _print_and_flush("\n".join(line for line in supervisor_log if line and "shoal logs" not in line) + "\n")
 
         _print_and_flush(f"{lost_node} gets its power back, and the workers are stopped ...\n")
@@ -359,25 +361,28 @@ def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> No
         _wait_until("the lost worker's end", lambda: len(cluster.client(local_node).workers("embed")) == 3)
         _run_and_print_command(cluster, local_node, "supervise", "embed", "--count", "0")
     finally:
-        # Any remaining workers exit when their script is deleted.
+        # Delete the workers' script, which makes any remaining workers exit.
         worker_script.unlink()
 
 
-def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoProxyClient) -> Worker:
-    """Simulates a power cut on one worker's node while requests go through the proxy. Returns the lost worker."""
+def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, proxy_client: DemoProxyClient) -> Worker:
+    """Simulates a power cut on one worker's node while requests go through the proxy, and returns the lost worker.
+
+    Prints how long the replacement took, and how many routing keys are still served by the same worker.
+    """
     node_by_address = {worker.handle: worker.node for worker in _list_ready_workers(cluster, local_node)}
     # Each worker responds with its own address, so the responses show which worker serves each routing key.
-    address_before = caller.request_each_key(ROUTING_KEYS)
+    address_before = proxy_client.request_each_key(ROUTING_KEYS)
     victim = _list_ready_workers(cluster, local_node)[0]
 
     def do_three_other_workers_respond() -> bool:
-        return len(set(caller.request_each_key(ROUTING_KEYS).values()) - {victim.handle}) == 3
+        return len(set(proxy_client.request_each_key(ROUTING_KEYS).values()) - {victim.handle}) == 3
 
     _print_and_flush(
         f"A client calls that URL with {len(ROUTING_KEYS)} keys, and never retries. Now {victim.node} loses power ..."
     )
     power_cut_at = time.monotonic()
-    # The worker stops responding while this file exists.
+    # Create a marker file, which makes the simulated worker stop responding for as long as the file exists.
     power_off_file = cluster.directory / f"{victim.node}.off"
     with cluster.simulate_power_cut(victim.node):
         power_off_file.touch()
@@ -385,12 +390,13 @@ def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoPr
     power_off_file.unlink()
     replacement_s = time.monotonic() - power_cut_at
 
-    address_after = caller.request_each_key(ROUTING_KEYS)
+    address_after = proxy_client.request_each_key(ROUTING_KEYS)
     unmoved_keys = [key for key in ROUTING_KEYS if address_after[key] == address_before[key]]
     example_key = unmoved_keys[0]
     example_node = node_by_address[address_before[example_key]]
     _print_and_flush(
-        f"All {len(caller.latencies_s)} requests were answered. The slowest took {max(caller.latencies_s):.1f} s: "
+        f"All {len(proxy_client.latencies_s)} requests were answered. "
+        f"The slowest took {max(proxy_client.latencies_s):.1f} s: "
         "the proxy retried it once gossip had declared the node dead.\n"
         f"A replacement answered after {replacement_s:.1f} s. "
         f"Of {len(ROUTING_KEYS)} keys, {len(unmoved_keys)} stay where they were,"

@@ -1,6 +1,6 @@
 """Chooses the gossip address of a new node from the kernel's address and routing tables.
 
-No packet is sent. The module also words the hints that `shoal init` shows if the seeds in a join token seem
+No packet is sent. The module also builds the hints that `shoal init` shows if the seeds in a join token seem
 unreachable.
 """
 
@@ -31,8 +31,9 @@ def choose_bind_setting(seeds: Sequence[Address], port: int | None = None) -> st
 
     The node uses the local address on the route to the seeds, or else on the default route, or else its only address.
 
-    The result names that address's network, provided that the network selects the same address. A network is the most
-    stable choice: an address can change with the next DHCP lease, and an interface name with the next PCI card.
+    If possible, the result is the subnet of the chosen address, because a subnet is the most stable choice: an address
+    can change with the next DHCP lease, and an interface name with the next PCI card. The address itself is returned if
+    the agent would not pick that same address from the subnet.
 
     Raises:
         UsageError: this machine has no address, or has several addresses and no route that decides between them.
@@ -50,6 +51,7 @@ def choose_bind_setting(seeds: Sequence[Address], port: int | None = None) -> st
     if not seeds and host == _VM_NAT_ADDRESS and (alternatives := other_reachable_addresses(host)):
         host = _require_single_address([str(address.host) for address in alternatives])
 
+    # Return the subnet instead of the address, if the agent would pick this same address from the subnet.
     if is_non_loopback_ip(host):
         for address in local_addresses():
             network_rule = OwnAddress(network=address.network, port=port)
@@ -84,16 +86,17 @@ def _to_stable_address(host: str) -> str:
 
 
 def suggest_bind_for_seeds(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
-    """Returns a better `gossip.bind` if no route to a seed uses the configured address, and otherwise None.
+    """Suggests a new `gossip.bind` if no route to a remote seed uses the configured address.
 
-    That happens, for example, after the cluster has moved to a VPN. If `gossip.advertise` is set, the result is None.
+    That happens, for example, after the cluster has moved to a VPN. Returns None if no change is needed, if
+    `gossip.advertise` is set, if the bind address is a wildcard, or if no remote seed has a route.
     """
     own_hosts = routable_local_addresses(v6=True)
     remote_seeds = [(host, port) for host, port in seeds if host not in own_hosts and is_non_loopback_ip(host)]
     route_sources = {_to_stable_address(source) for host, _ in remote_seeds if (source := source_address_for(host))}
     if gossip.advertise is not None or not route_sources:
         return None
-    # AddressUnusable means that the configured network is gone, which also calls for a new address.
+    # Ignore AddressUnusable, which means that the configured network is gone. A new address is then suggested too.
     with contextlib.suppress(AddressUnusable):
         bound_host = choose_local_host(gossip.bind).host
         if is_wildcard_address(bound_host) or bound_host in route_sources:
@@ -137,9 +140,10 @@ def hint_if_seeds_are_own_address(seeds: Sequence[Address], own_port: int) -> st
 
 
 def hint_if_seeds_are_in_other_network(seeds: Sequence[Address]) -> str | None:
-    """Returns advice for the user if no seed in a join token is in one of this machine's networks.
+    """Returns advice for the user if no seed in a join token is in one of this machine's subnets.
 
-    Returns None if a seed is in such a network, is a loopback address, or is a host name.
+    Returns None if any seed is in a local subnet, is a loopback address, or is a host name. Also returns None if this
+    machine has no subnet that other machines could share.
     """
     link_local = [address for address in local_addresses() if str(address.host) in _list_link_local_addresses()]
     own_addresses = (*other_reachable_addresses(""), *link_local)

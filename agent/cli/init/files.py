@@ -1,8 +1,8 @@
 """Reads a node's existing configuration and key files, and writes the files that `shoal init` changes.
 
-`shoal init` writes its settings to `shoal.toml` if that file is missing or contains only what `shoal init` wrote.
-Otherwise it writes `conf.d/cluster.toml`, so that the user's comments and settings are not lost. A file that is
-replaced is kept as a backup with the suffix `.old`. `plan` decides which settings to write.
+`shoal init` writes its settings to the drop-in file `conf.d/cluster.toml` if that file exists, or if `shoal.toml` has
+comments or settings of the user that must not be lost. Otherwise it writes `shoal.toml`. A file that is replaced is
+kept as a backup with the suffix `.old`. The module `plan` decides which settings to write.
 """
 
 from __future__ import annotations
@@ -72,14 +72,13 @@ class NodeFiles:
     def state_dir(self) -> Path:
         # For the systemd service, ignore `node.state_dir` in the files, because the unit overrides it with an
         # environment variable.
-        return (
-            self.places.state
-            if self.places.is_service
-            else self._get_path_setting("node.state_dir") or self.places.state
-        )
+        if self.places.is_service:
+            return self.places.state
+        return self._get_path_setting("node.state_dir") or self.places.state
 
     @property
     def key_file(self) -> Path:
+        """The path of the cluster key file: `gossip.key_file`, else the systemd credential, else the default."""
         return (
             self._get_path_setting("gossip.key_file")
             or self.places.credential_key_file
@@ -135,7 +134,8 @@ class NodeFiles:
         file_keys = self._read_key_file()
         stored = _read_stored_keys(state_dir)
         key_by_id = {key_id(key): key for key in (*stored.document.carried, *stored.own, *file_keys)}
-        # The order that the agent has stored takes precedence over the order in the key file.
+        # Order the keys as the agent has stored them in its state directory. Keys that only the key file lists come
+        # next.
         ordered_ids = dict.fromkeys((*stored.document.ids, *map(key_id, file_keys), *key_by_id))
         return [key_by_id[id_] for id_ in ordered_ids if id_ in key_by_id and id_ not in stored.removed]
 
@@ -183,7 +183,8 @@ class NodeFiles:
             # key, and would connect the two clusters.
             for name in (KEYS_FILE, PEERS_FILE):
                 yield from _rename_to_backup(state_dir / f"{name}.json")
-            # A systemd credential keeps its owner, because systemd reads it on behalf of the service.
+            # Do not give a systemd credential file to the service's user, because systemd reads that file on behalf of
+            # the service.
             key_owner = None if self.key_file == self.places.credential_key_file else service_owner
             yield from _write_with_backup(self.key_file, f"{key_text(key)}\n", 0o600, key_owner)
 
@@ -191,7 +192,7 @@ class NodeFiles:
             existing_settings = {
                 _full_setting_name(setting): setting.value for setting in self.settings_by_file.get(config_file, ())
             }
-            # An unchanged bind address keeps its existing fallback.
+            # If `gossip.bind` is unchanged, keep its existing fallback (the network to use if the address disappears).
             if "gossip.bind" not in settings and self.is_setting_written_by_init("gossip.bind"):
                 bind_fallback = self.effective_settings["gossip.bind"].fallback
             yield from _write_with_backup(
@@ -199,14 +200,14 @@ class NodeFiles:
             )
 
 
-def chown_key_file_to_service_user(places: NodeDirectories) -> None:
+def chown_key_file_to_service_user(node_dirs: NodeDirectories) -> None:
     """Makes the user of the systemd service the owner of the cluster key file that `shoal init` has written.
 
     This is needed if `shoal init` ran before the service was installed. A key file at any other path is left alone.
     """
     with contextlib.suppress(BadConfiguration, FileNotFoundError):
-        key_file, owner = places.config / CREDENTIAL_NAME, service_uid_and_gid()
-        key_file_setting = NodeFiles.read(places).effective_settings.get("gossip.key_file")
+        key_file, owner = node_dirs.config / CREDENTIAL_NAME, service_uid_and_gid()
+        key_file_setting = NodeFiles.read(node_dirs).effective_settings.get("gossip.key_file")
         if owner is not None and key_file_setting is not None and key_file_setting.value == str(key_file):
             os.chown(key_file, *owner, follow_symlinks=False)
 
@@ -216,9 +217,9 @@ def _full_setting_name(setting: RawSetting) -> str:
 
 
 def _read_stored_keys(state_dir: Path) -> StoredKeys:
-    """Returns the cluster keys that the agent has saved in its state directory. An unreadable file yields none.
+    """Returns the cluster keys that the agent has saved in its state directory, or no keys if the file is unreadable.
 
-    The state directory is not locked, because a running agent holds that lock.
+    This function does not lock the state directory, because a running agent holds that lock.
     """
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, KeyRefused, ValueRefused):
         return StoredKeys.from_plain(json.loads((state_dir / f"{KEYS_FILE}.json").read_bytes())["value"])
@@ -226,9 +227,10 @@ def _read_stored_keys(state_dir: Path) -> StoredKeys:
 
 
 def _format_config_file(settings: Mapping[str, object], bind_fallback: str) -> str:
-    """Returns the contents of a configuration file with these settings, which are keyed by `section.key`.
+    """Returns the text of a TOML configuration file that contains `settings`, which are keyed by `section.key`.
 
-    A non-empty `bind_fallback` is written as a comment below `gossip.bind`, where the agent reads it.
+    `bind_fallback` is the network or interface that the agent uses if its bind address disappears. If not empty, it is
+    written as a comment below `gossip.bind`, where the agent reads it.
     """
     tables: dict[str, str] = {}
     for name in dict.fromkeys((*_INIT_SETTINGS, *settings)):
@@ -244,7 +246,10 @@ def _format_config_file(settings: Mapping[str, object], bind_fallback: str) -> s
 
 
 def _write_with_backup(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
-    """Writes a file, and keeps any previous file as a backup. Yields a message for the user about each of the two."""
+    """Writes a file, and keeps any previous file as a backup.
+
+    Yields one message for the user about the backup, if there is one, and another about the new file.
+    """
     temporary_path = write_temporary_sibling(path, text, mode, owner)
     backup_messages = [*_rename_to_backup(path)]
     temporary_path.replace(path)

@@ -44,7 +44,7 @@ def build_invitation(
     keys = files.read_cluster_keys(files.state_dir)
     socket_path = socket or config.api.socket
     status, members = _fetch_status_and_members(socket_path)
-    # The running agent may use another state directory than the files say, so read the keys stored there too.
+    # Also read the keys in the running agent's state directory, which may differ from the configured directory.
     if status.get("state_dir") and os.path.lexists(files.key_file):
         keys += files.read_cluster_keys(Path(status["state_dir"]))
 
@@ -55,7 +55,7 @@ def build_invitation(
         secret = active_key if expires_s is None else _request_invitation_voucher(socket_path, expires_s, uses)
         return Invitation(key=secret, cluster=status["cluster"], seeds=seeds)
 
-    # Otherwise build the invitation from the files alone.
+    # Without a suitable running agent, build the invitation from the node's files alone.
     if not keys:
         raise Refused(
             f"this node has no key to share: there is no {files.key_file}",

@@ -35,9 +35,8 @@ class NodeDirectories:
     @property
     def config_flag_text(self) -> str:
         """The text " --config DIR" to append to a suggested `shoal` command, or "" if DIR is this user's default."""
-        is_default = self.config == (
-            Path(DEFAULT_DIRECTORY) if os.geteuid() == 0 else _locate_user_directories().config
-        )
+        default_directory = Path(DEFAULT_DIRECTORY) if os.geteuid() == 0 else _locate_user_directories().config
+        is_default = self.config == default_directory
         return "" if is_default else f" --config {shlex.quote(str(self.config))}"
 
     @property
@@ -101,8 +100,9 @@ def service_uid_and_gid() -> tuple[int, int] | None:
 def _locate_user_directories(*, force_per_machine: bool = False) -> NodeDirectories:
     """Returns the configuration and state directories in the current user's home.
 
-    If several machines share the home, every machine after the first uses the subdirectories `machines/HOSTNAME`. These
-    are returned if they exist already, or if `force_per_machine` is True.
+    If several machines share the home, every machine after the first uses subdirectories named `machines/HOSTNAME`.
+    Those subdirectories are returned if the one for the configuration exists already, or if `force_per_machine` is
+    True.
     """
     config = _xdg_shoal_directory("XDG_CONFIG_HOME", ".config")
     state = _xdg_shoal_directory("XDG_STATE_HOME", ".local/state")

@@ -36,7 +36,7 @@ class InitPlan:
     changes: Mapping[str, object]
     """The settings that must be written, by `section.key`."""
     key: bytes | InvitationVoucher = attrs.field(repr=False)
-    """The cluster key, or a voucher that must first be exchanged for the key at the inviting node."""
+    """The cluster key, or a voucher: an expiring secret that the inviting node exchanges for the cluster key."""
     is_new_key: bool
     """True if this machine does not have the cluster key yet, so that the key file must be written."""
     bind_fallback: str
@@ -91,7 +91,8 @@ def make_init_plan(
     # Only an automatically chosen bind address gets a fallback network, for use if the address disappears.
     bind_fallback = ""
     if "gossip.bind" in flags:
-        # Write the user's address even if it is unchanged, in order to remove the existing fallback.
+        # Write the `--bind` address even if it is unchanged. That removes the fallback network which an earlier
+        # `shoal init` has recorded.
         if force and "gossip.bind" in current and current["gossip.bind"].fallback:
             changes["gossip.bind"] = flags["gossip.bind"]
     elif "gossip.bind" in changes:
@@ -118,9 +119,10 @@ def _refuse_conflicting_changes(files: NodeFiles, changes: Mapping[str, object],
 
 
 def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
-    """Returns True if this machine already has the cluster key `key`, or the key that the voucher `key` is for.
+    """Returns True if this machine already has the given cluster key.
 
-    An invalid key file raises BadConfiguration. With `force`, such a file counts as having no key.
+    `key` is either the cluster key itself, or a voucher (an expiring secret) that names the key by its id. An invalid
+    key file raises BadConfiguration. With `force`, an invalid file counts as having no key.
     """
     try:
         keys = files.read_cluster_keys(files.state_dir) if os.path.lexists(files.key_file) else []
@@ -146,10 +148,10 @@ def _refuse_if_already_in_cluster(files: NodeFiles) -> None:
 
 
 def _defaults_for_missing_settings(
-    files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str]
+    files: NodeFiles, invitation: Invitation | None, flag_settings: Mapping[str, str]
 ) -> dict[str, object]:
     """Returns defaults for the state directory, key file and bind address, unless a file or a flag sets them."""
-    already_set = {name for name, item in files.effective_settings.items() if item.value != ""} | flags.keys()
+    already_set = {name for name, item in files.effective_settings.items() if item.value != ""} | flag_settings.keys()
     defaults: dict[str, object] = {"node.state_dir": str(files.state_dir), "gossip.key_file": str(files.key_file)}
     if files.key_file == files.places.credential_key_file:
         del defaults["gossip.key_file"]
@@ -177,12 +179,8 @@ def _cluster_settings_from_invitation(
 
 def _build_config_with_changes(files: NodeFiles, changes: Mapping[str, object]) -> Config:
     """Builds the configuration that would result from applying `changes` to the node's existing files."""
-    items = [
-        item
-        for items in files.settings_by_file.values()
-        for item in items
-        if f"{item.section}.{item.key}" not in changes
-    ]
+    file_settings = (setting for settings in files.settings_by_file.values() for setting in settings)
+    items = [setting for setting in file_settings if f"{setting.section}.{setting.key}" not in changes]
     implied = {"node.state_dir": str(files.state_dir), "gossip.key_file": str(files.key_file)}
     for name, value in {**implied, **changes}.items():
         section, _, key = name.partition(".")

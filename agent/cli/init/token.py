@@ -29,7 +29,8 @@ PREFIX = "shoal1_"
 _EXPIRING_PREFIX = "shoal2_"
 PREFIXES: str = f"{PREFIX} or {_EXPIRING_PREFIX}"
 _CHECKSUM_BYTES = 4
-# A mail program or terminal may have wrapped a token. At most this many pieces are joined again.
+# Maximum number of pieces that are joined again if a mail program or terminal has wrapped a join token over several
+# lines.
 _MAX_TOKEN_PIECES = 32
 _ANY_VERSION_PREFIX = re.compile(TOKEN_PREFIX)
 _TOKEN = re.compile(rf"({PREFIX}|{_EXPIRING_PREFIX})([a-z2-7\s]*)")
@@ -41,7 +42,7 @@ class Invitation:
     """Everything that a machine needs to join a cluster."""
 
     key: bytes | InvitationVoucher = attrs.field(repr=False)
-    """The cluster key, or a voucher that the new machine presents to the first seed node to obtain the key."""
+    """The cluster key, or a voucher: an expiring secret that the first seed node exchanges for the cluster key."""
     cluster: str
     seeds: tuple[Address, ...]
 

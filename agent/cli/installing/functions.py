@@ -78,12 +78,11 @@ def install(
     # user's job queue.
     if env is not None:
         env = {name: value for name, value in os.environ.items() if name.startswith(("SHOAL_", "XDG_"))} | dict(env)
-    seconds = (
-        None if timeout is None else requests.clamp_timeout_seconds(requests.duration_to_seconds(timeout, "timeout"))
-    )
-    _run_shoal_command(
-        build_shoal_arguments(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds
-    )
+    timeout_s = None
+    if timeout is not None:
+        timeout_s = requests.clamp_timeout_seconds(requests.duration_to_seconds(timeout, "timeout"))
+    arguments = build_shoal_arguments(kind, names, "--install", options)
+    _run_shoal_command(arguments, report, cwd=cwd, env=env, seconds=timeout_s)
 
 
 def uninstall(
@@ -102,9 +101,8 @@ def uninstall(
     """
     if count:
         raise BadArgument(f"argument count: expected 0, which ends the workers, got {count!r}", path="count")
-    _run_shoal_command(
-        build_shoal_arguments(kind, [name], "--uninstall", {"count": count, "socket_path": socket_path}), report
-    )
+    arguments = build_shoal_arguments(kind, [name], "--uninstall", {"count": count, "socket_path": socket_path})
+    _run_shoal_command(arguments, report)
 
 
 def build_shoal_arguments(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
@@ -156,9 +154,9 @@ def _placement_rules_to_flags(options: object) -> list[str]:
     ]
 
 
-def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
-    """Converts Python keyword arguments to flags of the subcommand `kind`, such as `count=3` to "--count=3"."""
-    action_by_flag = command_of(kind).parser(kind).options_by_name()
+def _keywords_to_flags(subcommand: str, keywords: Mapping[str, Any]) -> list[str]:
+    """Converts Python keyword arguments to flags of a shoal subcommand, such as `count=3` to "--count=3"."""
+    action_by_flag = command_of(subcommand).parser(subcommand).options_by_name()
     flag_by_keyword = {
         _KEYWORD_BY_FLAG.get(flag, flag[2:].replace("-", "_")): flag
         for flag in action_by_flag
@@ -168,10 +166,12 @@ def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
     for keyword, value in requests.build_resource_arguments(keywords, flag_by_keyword).items():
         flag = flag_by_keyword[keyword]
         action = action_by_flag[flag]
+        # A switch takes no value, and is passed only if the keyword is true.
         if action.nargs == 0:
             if value:
                 arguments.append(flag)
             continue
+        # Pass a mapping as one `name=count` value per entry, and a list as one value per item.
         is_mapping = hasattr(value, "items")
         values = [f"{name}={count}" for name, count in value.items()] if is_mapping else as_list(value)
         # Reject several values for an option that cannot be repeated, because the parser would keep only the last one.

@@ -34,9 +34,12 @@ class CommandRevision(PlainValue):
     count: int
     """The number of workers that the command asks for."""
     restart: int = 0
-    """Set by `--restart`. Workers with a lower revision number are replaced, even if their command is the same."""
+    """The revision number that `--restart` has set, or 0.
+
+    Workers with a lower revision number are replaced, even if their command is the same.
+    """
     needs_proof: bool = False
-    """True until a new worker has shown that this revision works. Until then, the update can be rolled back."""
+    """True during a canary update: until a new worker has shown that this revision works, it can be rolled back."""
 
 
 class InstalledCommand(PlainValue):
@@ -93,10 +96,10 @@ class CommandStack(PlainValue):
         return comparison_key(current) == comparison_key(command)
 
     def with_command_pushed(self, command: InstalledCommand) -> CommandStack:
-        """Returns a new stack with `command` on top.
+        """Returns a new stack of installed commands, with `command` on top as the current command.
 
-        An earlier entry for the same command is dropped if it has never worked. Otherwise a rollback from `command`
-        would run the same failing command again.
+        An earlier entry for the same command is dropped if that entry has never worked. Keeping the entry would make a
+        rollback from `command` run the same failing command again.
         """
 
         def is_unverified_duplicate(entry: InstalledCommand) -> bool:

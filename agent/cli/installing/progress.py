@@ -52,7 +52,8 @@ def print_unit_output(listener: socket.socket, has_ended: Callable[[], bool]) ->
         try:
             connection = listener.accept()[0]
         except TimeoutError:
-            # Try once more after the unit has exited, because it may have connected just before its exit.
+            # Give up only after one more `accept` has timed out, because the systemd unit may have connected just
+            # before it exited.
             if has_unit_exited:
                 return None
             has_unit_exited = has_ended()

@@ -60,7 +60,7 @@ class UnitRun:
             output.warn(f"cannot record that this command works: {error}")
 
     def has_earlier_command(self) -> bool:
-        """Returns True if this command is still on trial, and an earlier command is stored to roll back to."""
+        """Returns True if this command is not yet known to work, and an earlier command is stored to roll back to."""
         stack = self._read_stack_if_on_trial()
         return stack is not None and len(stack.lines) > 1
 
@@ -72,10 +72,12 @@ class UnitRun:
         stack = self._read_stack_if_on_trial() if self.failure_is_final else None
         if stack is not None and len(stack.lines) > 1:
             self._unit.store_commands(stack.with_current_rolled_back())
-            # Keep the wording at the end of this message, because users' scripts search for it.
+            # Do not change the words "returns to its earlier line", because scripts search for the end of this message.
             text = f"rolling back to the previous command: {self._unit.name} returns to its earlier line"
             print(f"shoal: {text}", file=sys.stderr)
         elif stack is not None:
+            # No earlier command exists, so uninstall the unit. Ignore the SIGTERM that stopping the unit sends to this
+            # process.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             self._unit.stop(waits=False)
             self._unit.remove()
@@ -108,6 +110,7 @@ def run_installed_command(folder: str, main: Callable[[Sequence[str], Mapping[st
     # Copy all output to the `--install` process, if one is waiting in the user's terminal.
     sys.stdout = ProgressTeeStream(sys.stdout, run.progress, is_error=False)
     sys.stderr = ProgressTeeStream(sys.stderr, run.progress, is_error=True)
+    # Warn the waiting user if systemd lacks a Unix group that the user's login session has.
     if run.progress.had_listener_at_start and set(installed.groups) - {os.getgid(), *os.getgroups()}:
         restart_command = f"sudo systemctl restart user@{os.getuid()}"
         output.warn(
@@ -125,7 +128,7 @@ def run_installed_command(folder: str, main: Callable[[Sequence[str], Mapping[st
         # The stored arguments still contain `--install`, so override that flag.
         exit_code = main(installed.words, {"install": False, "unit_run": run})
 
-    # An exit that a signal has caused does not count as a failure of the command.
+    # Handle a non-zero exit code as a failure of the command, unless a signal has caused the exit.
     if 0 < exit_code < SIGNAL_EXIT_BASE:
         run.handle_command_failure(exit_code)
     # Return 0 if the unit has been uninstalled, because systemd would otherwise keep listing it as failed.
@@ -158,8 +161,9 @@ def report_service_ready(run: UnitRun | None) -> None:
 def wait_for_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
     """Waits until the agent responds on its socket.
 
-    An installed service passes `run`, and waits without a limit. It must poll, because systemd cannot order a user unit
-    after a system unit such as the agent's. Without `run`, raises Unreachable after a timeout.
+    Inside an installed systemd service, `run` is given, and the wait has no time limit. The service must poll, because
+    systemd cannot order a user unit after a system unit such as the agent's. Without `run`, raises Unreachable after a
+    timeout.
     """
     deadline = time.monotonic() + _AGENT_WAIT_SECONDS
     has_printed_notice = False
@@ -172,11 +176,8 @@ def wait_for_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
             if run is None and time.monotonic() >= deadline:
                 raise
             if not has_printed_notice:
-                print(
-                    f"shoal: waiting for the agent: {output.replace_unprintable(error.message)}",
-                    file=sys.stderr,
-                    flush=True,
-                )
+                reason = output.replace_unprintable(error.message)
+                print(f"shoal: waiting for the agent: {reason}", file=sys.stderr, flush=True)
             has_printed_notice = True
             time.sleep(_POLL_SECONDS)
         else:

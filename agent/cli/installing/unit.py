@@ -115,13 +115,14 @@ class UserUnit:
         unit_text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if is_proxy else "")
         _write_file_atomically(_home_directory() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
         systemctl("enable", self._service)
-        # Flush the symlink that `systemctl enable` has created to disk.
+        # Sync the directory, so that the symlink from `systemctl enable` is on disk.
         sync_directory(str(_home_directory() / _UNIT_DIRECTORY / "default.target.wants"))
 
     def restart(self) -> None:
         systemctl("restart", "--no-block", self._service)
 
     def stop(self, *, waits: bool = True) -> None:
+        """Stops the systemd unit. Does nothing if the unit is inactive and systemd finds no unit file for it."""
         if (
             self._read_systemd_property("LoadState") != "not-found"
             or self._read_systemd_property("ActiveState") != "inactive"
@@ -132,10 +133,9 @@ class UserUnit:
         """Returns True if the unit has been running for long enough to rule out a crash loop."""
         if self._read_systemd_property("SubState") != "running":
             return False
-        return (
-            time.monotonic() - int(self._read_systemd_property("ExecMainStartTimestampMonotonic")) / 1e6
-            > _STEADY_SECONDS
-        )
+        now = time.monotonic()
+        started_at = int(self._read_systemd_property("ExecMainStartTimestampMonotonic")) / 1e6
+        return now - started_at > _STEADY_SECONDS
 
     def record_running_version(self) -> None:
         """Records which shoal release runs in this unit, so that `shoal doctor` can report it.
@@ -146,7 +146,7 @@ class UserUnit:
             self._version_file.write_text(__version__)
 
     def running_version(self) -> str | None:
-        """Returns the shoal version that runs in this unit, or None if the unit is not running.
+        """Returns the shoal version that runs in this unit, or None if the unit is not running or cannot be queried.
 
         Returns "" for releases before shoal 0.7, which did not record their version.
         """
@@ -157,11 +157,9 @@ class UserUnit:
 
     def has_ended(self) -> bool:
         """Returns True if the unit's process has exited, and systemd has no start or stop job pending for the unit."""
-        return not self._read_systemd_property("Job") and self._read_systemd_property("SubState") in (
-            "dead",
-            "failed",
-            "auto-restart",
-        )
+        if self._read_systemd_property("Job"):
+            return False
+        return self._read_systemd_property("SubState") in ("dead", "failed", "auto-restart")
 
     def remove(self) -> None:
         """Deletes the installed command's files and the unit file.
