@@ -22,7 +22,7 @@ def trusted(*calls):
 async def run(backend, name, arguments, caller):
     api = api_for(backend)
     call = api.get_call(name)
-    return await call.run(api.request(call, arguments, caller))
+    return await call.run(api.validate_request(call, arguments, caller))
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ async def run(backend, name, arguments, caller):
 )
 def test_admin_calls_are_refused_to_a_user_with_write_permission(backend, call):
     with pytest.raises(NoPermission, match="needs admin permission; this user has write permission"):
-        api_for(backend).request(api_for(backend).get_call(call), {}, MEMBER)
+        api_for(backend).validate_request(api_for(backend).get_call(call), {}, MEMBER)
 
 
 async def test_group_calls_setting_lets_the_socket_group_make_a_listed_admin_call(backend):

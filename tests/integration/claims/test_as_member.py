@@ -43,7 +43,7 @@ class Member:
         """Makes a call that no socket offers, as the agent does for this user."""
         api = self.lab[self.home]._agent.api
         call = api.get_call_for_agent(name)
-        return await call.run(api.request(call, arguments, Caller(UID, frozenset(), Level.WRITE)))
+        return await call.run(api.validate_request(call, arguments, Caller(UID, frozenset(), Level.WRITE)))
 
     async def claim(self, **terms):
         return await self.call("claim", claim_id="a", node="box", gpus=1, **terms)

@@ -60,7 +60,7 @@ async def test_concurrent_renewals_are_limited_and_a_cancellation_overtakes_the_
             await trio.sleep(0.1)
             assert len(asked) == call_queue.MAX_CONCURRENT_CALLS
             queue, last = (
-                desk._agent.api.coordinator.owners.node_call_queue(claims[0]["node_id"]),
+                desk._agent.api.coordinator.node_client.node_call_queue(claims[0]["node_id"]),
                 max(set(ids) - set(asked)),
             )
             waiting = len(queue._waiting)

@@ -123,7 +123,7 @@ class Cluster:
         def usage(asked, kind):
             return self.lab[asked].view.named(kind).usage
 
-        owners, view = self.agent._agent.api.coordinator.owners, self.agent.view
+        owners, view = self.agent._agent.api.coordinator.node_client, self.agent.view
         while stale := [view.named(kind) for kind in self.kinds if usage(self.kinds[0], kind) != usage(kind, kind)]:
             await owners.refresh_nodes(stale, None)
             await trio.sleep(0.005)

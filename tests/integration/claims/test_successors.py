@@ -15,9 +15,9 @@ class Link:
 
     def __init__(self, lab, monkeypatch):
         self.is_down, self.delayed = False, []
-        owners = lab["desk"]._agent.api.coordinator.owners
-        self._run = owners._run
-        monkeypatch.setattr(owners, "_run", self._call)
+        owners = lab["desk"]._agent.api.coordinator.node_client
+        self._run = owners._run_call
+        monkeypatch.setattr(owners, "_run_call", self._call)
 
     async def _call(self, call, *rest):
         if self.is_down and call == "release":

@@ -44,9 +44,9 @@ def refused(kind, check):
 @given(st.sampled_from([call.name for call in api_for(None).calls]), ARGUMENTS)
 def test_arbitrary_arguments_give_a_complete_request_or_a_typed_error(name, arguments):
     call = API.get_call(name)
-    error = refused((BadArgument, BadRequirement), lambda: API.request(call, arguments, ADMIN))
+    error = refused((BadArgument, BadRequirement), lambda: API.validate_request(call, arguments, ADMIN))
     if error is None:
-        request = API.request(call, arguments, ADMIN)
+        request = API.validate_request(call, arguments, ADMIN)
         assert set(request.arguments) == {argument.name for argument in call.arguments}
 
 

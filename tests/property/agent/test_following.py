@@ -110,7 +110,7 @@ class Link:
         self.scope = None
 
     def open(self, token):
-        call = self.source.api.get_call(self.get_call)
+        call = self.source.api.get_call(self.call)
         request = self.source.api.validate_request(call, {**self.args, "resume": token}, CALLER)
         sender, self.receiver = trio.open_memory_channel(0)
         self.scope, self.events = trio.CancelScope(), EventJoiner()

@@ -150,7 +150,7 @@ class Machine:
     async def call(self, name, **arguments):
         """Makes the API call `name` on this machine's agent as an administrator, and returns the response."""
         call = self.agent.api.get_call(name)
-        answer = call.run(self.agent.api.request(call, arguments, _ADMIN))
+        answer = call.run(self.agent.api.validate_request(call, arguments, _ADMIN))
         return await answer if isinstance(call, Command) else answer
 
     def members(self, *states):

@@ -110,7 +110,7 @@ def _completed(text, monkeypatch=pytest.MonkeyPatch):
 
 
 def _listed(text, capsys, keys):
-    shown = [columns.parse_column_key(key, "--columns").shown for key in keys]
+    shown = [columns.parse_column_key(key, "--columns").table_column for key in keys]
     return _shown(lambda: output.write_table([_row(text)], shown), capsys)
 
 

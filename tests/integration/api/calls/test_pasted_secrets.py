@@ -33,7 +33,7 @@ async def test_a_secret_as_an_address_to_join_is_refused(answer, secret, in_list
 def test_a_join_without_permission_is_logged_without_the_secret(backend, secret):
     api, member = api_for(backend), Caller(1000, frozenset(), Level.WRITE)
     with capture_logs() as logs:
-        api.audit.write(api.get_call("join"), {"addresses": ["127.0.0.1:9", secret]}, member, "no-permission")
+        api.audit.log_call(api.get_call("join"), {"addresses": ["127.0.0.1:9", secret]}, member, "no-permission")
     assert logs[0]["arg_addresses"] == "['127.0.0.1:9', '(secret)']"
 
 
@@ -45,7 +45,7 @@ async def test_join_with_a_token_as_the_address_suggests_init_join(answer, token
 def test_a_label_in_the_form_of_a_key_is_logged_as_it_is(backend):
     api = api_for(backend)
     with capture_logs() as logs:
-        api.audit.write(
+        api.audit.log_call(
             api.get_call("labels_set"), {"labels": {"sha256": KEY}}, Caller(0, frozenset(), Level.ADMIN), "ok"
         )
     assert KEY in logs[0]["arg_labels"]

@@ -34,7 +34,7 @@ async def test_waiting_clients_are_answered_within_few_turns(
     async def use_up_slices():
         """Keeps the clients queueing, as on an overloaded agent. The other work takes no time on this clock."""
         while True:
-            await api.turns.take(uid, lambda: mock_clock.jump(0.01))
+            await api.scheduler.run_in_turn(uid, lambda: mock_clock.jump(0.01))
 
     with contextlib.ExitStack() as held:
         socks = [held.enter_context(socket.socket(family)) for _ in range(CLIENTS)]
