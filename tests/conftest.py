@@ -49,13 +49,13 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
-    prerequisites.check_markers(item)
+    prerequisites.skip_if_prerequisite_missing(item)
 
 
 def pytest_terminal_summary(terminalreporter, config):
     # Record skipped tests only in the main pytest process, which also receives the reports of all xdist workers.
     if not hasattr(config, "workerinput"):
-        prerequisites.note_skips(terminalreporter.stats.get("skipped", ()))
+        prerequisites.record_skip_reasons(terminalreporter.stats.get("skipped", ()))
 
 
 def pytest_collection_finish():

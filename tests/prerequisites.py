@@ -17,7 +17,7 @@ def program(name):
     return shutil.which(name) or pytest.skip(f"needs {name}")
 
 
-def check_markers(item):
+def skip_if_prerequisite_missing(item):
     """Skips the test if it is marked `root` and runs as another user, or is marked `needs` and a program is missing."""
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
@@ -26,7 +26,7 @@ def check_markers(item):
             program(name)
 
 
-def note_skips(reports):
+def record_skip_reasons(reports):
     """Appends the reason of each skipped test to the file `$TEST_SKIPS_FILE`, which `deploy/test` summarises."""
     if path := os.environ.get("TEST_SKIPS_FILE"):
         reasons = [" ".join(report.longrepr[2].removeprefix("Skipped: ").split()) for report in reports]

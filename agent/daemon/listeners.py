@@ -9,7 +9,7 @@ import socket
 
 import attrs
 
-from ..api.http.loopback import LoopbackListener, open_tcp_listener
+from ..api.http.loopback import TcpHttpListener, open_tcp_listener
 from ..api.http.server_protocol import build_http_api_protocol, build_monitoring_protocol
 from ..api.registry import Api
 from ..api.socket.activation import ActivatedListener, listener_from_systemd_socket
@@ -25,8 +25,8 @@ class ApiListeners:
 
     local: Listener | ActivatedListener | None
     http: Listener | None
-    loopback: LoopbackListener | None
-    metrics: LoopbackListener | None
+    loopback: TcpHttpListener | None
+    metrics: TcpHttpListener | None
 
     @property
     def http_addresses(self) -> list[str]:

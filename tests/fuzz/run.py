@@ -33,7 +33,7 @@ _DONE = re.compile(r"Done (\d+) runs in (\d+)")
 _COVERED = re.compile(r"cov: (\d+) ft: (\d+) corp: (\d+)")
 
 
-def fuzz(name: str) -> None:
+def fuzz_in_this_process(name: str) -> None:
     """Fuzzes the named target in this process, passing the remaining command-line arguments to libFuzzer.
 
     This function never returns, because libFuzzer exits the process.
@@ -46,7 +46,7 @@ def fuzz(name: str) -> None:
     atheris.Fuzz()
 
 
-def run(name: str, seconds: int, corpus: Path, failures_dir: Path) -> bool:
+def fuzz_in_subprocess(name: str, seconds: int, corpus: Path, failures_dir: Path) -> bool:
     """Fuzzes the named target in a child process, prints a summary, and returns True if no failure was found.
 
     Inputs that reach new code are kept under `corpus`. Inputs that cause a failure are saved in `failures_dir`.
@@ -108,7 +108,10 @@ def main() -> int:
         # Put the fuzzing processes' temporary files into a directory that is deleted afterwards, because libFuzzer
         # exits without cleaning up.
         os.environ["TMPDIR"] = directory
-        results = [run(name, options.seconds, options.corpus or Path(directory), failures_dir) for name in chosen]
+        results = [
+            fuzz_in_subprocess(name, options.seconds, options.corpus or Path(directory), failures_dir)
+            for name in chosen
+        ]
         if all(results):
             failures_dir.rmdir()
         return 0 if all(results) else 1
@@ -116,5 +119,5 @@ def main() -> int:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--one"]:
-        fuzz(sys.argv[2])
+        fuzz_in_this_process(sys.argv[2])
     sys.exit(main())

@@ -129,7 +129,7 @@ def _apply_mutation(source, operator, number, index):
     return code.replace("CosmicRayTestingException", "FloatingPointError")
 
 
-def drawn(tree, targets, seed):
+def sample_mutants(tree, targets, seed):
     """Yields mutants of files under the folder `tree`, in a random order that `seed` determines.
 
     `targets` are pairs of a file's path and a line number or None. For a whole file, each mutable expression gives one

@@ -50,13 +50,13 @@ class Scratch:
     @contextlib.contextmanager
     def holding(self, mutant):
         """Writes the mutated file into the copy of the repository, and restores the original when the block ends."""
-        self._write(mutant.path, mutant.mutated)
+        self._overwrite_source_file(mutant.path, mutant.mutated)
         try:
             yield
         finally:
-            self._write(mutant.path, mutant.original)
+            self._overwrite_source_file(mutant.path, mutant.original)
 
-    def _write(self, path, text):
+    def _overwrite_source_file(self, path, text):
         file = self.tree / path
         file.write_text(text)
         # Delete the cached bytecode. Python would reuse it if the new source had the same size and was written within
@@ -68,14 +68,14 @@ class Scratch:
         """Returns True if the Python file at `path`, or every Python file directly in that folder, can be imported."""
         files = [*(self.tree / path).glob("*.py")] or [self.tree / path]
         names = (".".join(("shoal", *file.relative_to(self.tree).with_suffix("").parts)) for file in files)
-        return self._run(["-c", f"import {', '.join(names)}"], 60) == 0
+        return self._run_python(["-c", f"import {', '.join(names)}"], 60) == 0
 
-    def test(self, words, seconds):
+    def test(self, pytest_arguments, seconds):
         """Runs pytest with these arguments. Returns its exit code, or None if it times out after `seconds`."""
         options = ["-xq", "--tb=short", f"--basetemp={self.log.with_name('t')}", *(f"-p{name}" for name in PLUGINS)]
-        return self._run(["-m", "pytest", *options, *words], seconds)
+        return self._run_python(["-m", "pytest", *options, *pytest_arguments], seconds)
 
-    def _run(self, arguments, seconds):
+    def _run_python(self, arguments, seconds):
         """Runs the copy's Python interpreter with these arguments, and writes its output to the file `self.log`.
 
         Returns the exit code, or None if the process times out after `seconds`.

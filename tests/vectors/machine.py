@@ -32,7 +32,7 @@ ONLINE = "/sys/devices/system/cpu/online"
 NOW = 1_760_000_000.0
 
 
-def failure(name, path=""):
+def make_os_error(name, path=""):
     """Returns an `OSError` for an errno, which is given as a number or as a name such as "ENOENT"."""
     number = name if isinstance(name, int) else getattr(errno, name)
     return OSError(number, os.strerror(number), path)
@@ -65,19 +65,19 @@ class PretendReader:
             if _is_dict_with_key(value, "symlink"):
                 real_path = self._resolve_symlinks(path, last=False)
                 self._links[real_path] = value["symlink"]
-                self._note(real_path)
+                self._add_to_parent_listings(real_path)
 
         for path in paths:
             value = description[path]
             if value is None or _is_dict_with_key(value, "symlink"):
                 continue
             real_path = self._resolve_symlinks(path)
-            self._entries[real_path] = contents(value)
-            self._note(real_path)
+            self._entries[real_path] = decode_file_content(value)
+            self._add_to_parent_listings(real_path)
             if _is_dict_with_key(value, "dir"):
                 self._children.setdefault(real_path, set()).update(value["dir"])
 
-    def _note(self, path):
+    def _add_to_parent_listings(self, path):
         """Adds `path` to the listing of its parent directory, and does the same for each of its ancestors."""
         while path != "/":
             parent, _, name = path.rpartition("/")
@@ -97,33 +97,33 @@ class PretendReader:
                 return posixpath.normpath(path)
             target = posixpath.join(posixpath.dirname(link), self._links[link])
             path = posixpath.normpath(target) + path[len(link) :]
-        raise failure("ELOOP", path)
+        raise make_os_error("ELOOP", path)
 
     def _look_up_path(self, path):
         """Returns the resolved path and its content, or raises the `OSError` that is configured for that path."""
         real = self._resolve_symlinks(path)
         value = self._entries.get(real)
         if isinstance(value, Mapping) and "errno" in value:
-            raise failure(value["errno"], path)
+            raise make_os_error(value["errno"], path)
         return real, value
 
     def read_text(self, path):
         real, value = self._look_up_path(path)
         if isinstance(value, str):
             return value
-        raise failure("EISDIR" if real in self._children else "ENOENT", path)
+        raise make_os_error("EISDIR" if real in self._children else "ENOENT", path)
 
     def listdir(self, path):
         real, value = self._look_up_path(path)
         if real in self._children:
             return sorted(self._children[real])
-        raise failure("ENOTDIR" if isinstance(value, str) else "ENOENT", path)
+        raise make_os_error("ENOTDIR" if isinstance(value, str) else "ENOENT", path)
 
     def readlink(self, path):
         real = self._resolve_symlinks(path, last=False)
         if real in self._links:
             return self._links[real]
-        raise failure("EINVAL" if self.exists(path) else "ENOENT", path)
+        raise make_os_error("EINVAL" if self.exists(path) else "ENOENT", path)
 
     def exists(self, path):
         try:
@@ -164,7 +164,7 @@ class PretendNvml:
             argument_texts.append(f"version={version}")
         key = f"{name}({','.join(argument_texts)})" if argument_texts else name
         if key in self._calls:
-            return self._result(self._calls[key])
+            return self._decode_result_or_raise(self._calls[key])
 
         # Give default results for the calls that need no configuration. A machine with no NVML results has no NVML.
         if name == "nvmlInit":
@@ -179,7 +179,7 @@ class PretendNvml:
         raise NvmlFault(NOT_SUPPORTED)
 
     @staticmethod
-    def _result(value):
+    def _decode_result_or_raise(value):
         if isinstance(value, Mapping):
             if "nvml_error" in value:
                 raise NvmlFault(value["nvml_error"])
@@ -215,14 +215,14 @@ def read_online_cpus(description):
     return frozenset(map(int, numbers)) or frozenset({0})
 
 
-def contents(value):
+def decode_file_content(value):
     """Returns the content of a simulated file. Hex-encoded bytes are decoded as UTF-8, as the real file reader does."""
     if isinstance(value, Mapping) and "bytes_hex" in value:
         return bytes.fromhex(value["bytes_hex"]).decode("utf-8", "replace")
     return value
 
 
-def called(description, *names):
+def replay_function_result(description, *names):
     """Returns or raises the result that the machine's description gives for a function, under the key `call:NAME`.
 
     The first of `names` that has such a key is used. Raises LookupError if none has.
@@ -232,7 +232,7 @@ def called(description, *names):
         if key in description:
             value = description[key]
             if isinstance(value, Mapping) and "errno" in value:
-                raise failure(value["errno"])
+                raise make_os_error(value["errno"])
             if isinstance(value, Mapping) and "raises" in value:
                 raise getattr(builtins, value["raises"])(key)
             return value
@@ -261,8 +261,8 @@ class Pretend:
             cpu_count=self._cpu_count,
             environment=lambda name: self.given.get(f"env:{name}"),
             nvml=PretendNvml(self.given),
-            http=self._http,
-            run=self._run,
+            http=self._fake_http_get,
+            run=self._fake_run_program,
             status=self._fake_stat,
             disk_usage=self._disk_usage,
             open_for_write=self._open_for_write,
@@ -272,7 +272,7 @@ class Pretend:
 
     def _uname(self):
         try:
-            uname = called(self.given, "os.uname", "platform.uname", "uname")
+            uname = replay_function_result(self.given, "os.uname", "platform.uname", "uname")
         except LookupError:
             uname = self.given.get("uname", self.given.get("cmd:uname -m", {}))
         if isinstance(uname, str):
@@ -284,20 +284,20 @@ class Pretend:
 
     def _affinity(self):
         try:
-            return called(self.given, "os.sched_getaffinity", "os.sched_getaffinity(0)")
+            return replay_function_result(self.given, "os.sched_getaffinity", "os.sched_getaffinity(0)")
         except LookupError:
             return read_online_cpus(self.given)
 
     def _cpu_count(self):
         try:
-            return called(self.given, "os.cpu_count", "os.sysconf(SC_NPROCESSORS_ONLN)")
+            return replay_function_result(self.given, "os.cpu_count", "os.sysconf(SC_NPROCESSORS_ONLN)")
         except LookupError:
             return len(read_online_cpus(self.given))
 
-    def _http(self, url):
+    def _fake_http_get(self, url):
         response = self.given.get(f"http:GET {url}", self.given.get(f"http:{url}", {"error": "ECONNREFUSED"}))
         if "error" in response:
-            raise failure(response["error"] if hasattr(errno, response["error"]) else "ETIMEDOUT")
+            raise make_os_error(response["error"] if hasattr(errno, response["error"]) else "ETIMEDOUT")
         body = response.get("json")
         if body is None and "body" in response:
             try:
@@ -306,14 +306,14 @@ class Pretend:
                 body = None
         return HttpAnswer(status=response["status"], json=body)
 
-    def _run(self, argv, **limits):
+    def _fake_run_program(self, argv, **limits):
         name = argv[0].rpartition("/")[2]
         lines = (" ".join([program, *argv[1:]]) for program in (name, argv[0]))
         result = next((self.given[f"cmd:{line}"] for line in lines if f"cmd:{line}" in self.given), {"errno": "ENOENT"})
         if isinstance(result, str):
             return ProgramAnswer(code=0, output=result)
         if "errno" in result or "error" in result:
-            raise failure(result.get("errno") or result["error"])
+            raise make_os_error(result.get("errno") or result["error"])
         if result.get("timeout"):
             raise TimeoutError("did not end in time")
         output = result.get("output", result.get("stdout", ""))
@@ -321,10 +321,10 @@ class Pretend:
 
     def _fake_stat(self, path):
         try:
-            stat = called(self.given, f"os.stat({path})", f"os.lstat({path})")
+            stat = replay_function_result(self.given, f"os.stat({path})", f"os.lstat({path})")
         except LookupError:
             if not self.reader.exists(path):
-                raise failure("ENOENT", path) from None
+                raise make_os_error("ENOENT", path) from None
             stat = {}
         value = self.given.get(path)
         return FileStatus(
@@ -334,9 +334,9 @@ class Pretend:
 
     def _disk_usage(self, path):
         try:
-            usage = called(self.given, f"shutil.disk_usage({path})", f"os.statvfs({path})")
+            usage = replay_function_result(self.given, f"shutil.disk_usage({path})", f"os.statvfs({path})")
         except LookupError:
-            raise failure("ENOENT", path) from None
+            raise make_os_error("ENOENT", path) from None
         if isinstance(usage, list):
             usage = {"total": usage[0], "free": usage[-1]}
         if "f_blocks" in usage:
@@ -347,12 +347,12 @@ class Pretend:
     def _open_for_write(self, path):
         allowed = next((self.given[key] for key in self.given if key.startswith(f"call:os.access({path}")), None)
         if allowed is False:
-            raise failure("EACCES", path)
+            raise make_os_error("EACCES", path)
         value = self.given.get(path)
         if isinstance(value, Mapping) and "errno" in value:
-            raise failure(value["errno"], path)
+            raise make_os_error(value["errno"], path)
         if not self.reader.exists(path):
-            raise failure("ENOENT", path)
+            raise make_os_error("ENOENT", path)
 
     def _wall_clock(self):
         return self.given.get("call:time.time", NOW)

@@ -24,7 +24,7 @@ from .bodies import JSON, encode_json_line
 from .documents import HttpResponse, build_metrics_response, build_readiness_response, build_status_page
 from .message import HttpRequest
 from .openapi import DEADLINE, document
-from .origin import check_origin
+from .origin import reject_cross_site_request
 from .query_text import merge_arguments, parse_body_arguments, parse_query_arguments
 from .routes import GET, Routes, format_allow_header, method_not_allowed_error
 
@@ -70,7 +70,7 @@ class HttpApiRouter:
             HttpFault, ShoalError: the request is cross-origin, its path or method is unknown, or its arguments are
             malformed.
         """
-        check_origin(request.authority, request.headers, loopback=self._loopback)
+        reject_cross_site_request(request.authority, request.headers, loopback=self._loopback)
         handler = self._handlers_by_path.get(request.path)
         if handler is not None:
             return _serve_read_only_endpoint(handler, request)
@@ -98,7 +98,7 @@ class HttpApiRouter:
             arguments = merge_arguments(body_arguments, arguments)
 
         last_event_id = request.headers.get("last-event-id")
-        if last_event_id and route.can_resume:
+        if last_event_id and route.has_resume_argument:
             # Prefer the Last-Event-ID header to the `resume` argument. A browser reconnects with its original URL, so
             # the argument in that URL is out of date.
             arguments["resume"] = last_event_id
@@ -120,7 +120,7 @@ class MonitoringRouter:
 
         Raises UnknownCall for any other path, and HttpFault for a cross-origin request or an unsupported method.
         """
-        check_origin(request.authority, request.headers, loopback=False)
+        reject_cross_site_request(request.authority, request.headers, loopback=False)
         handler = self._handlers_by_path.get(request.path)
         if handler is None:
             served_paths = ", ".join("/" + "/".join(path) for path in self._handlers_by_path)

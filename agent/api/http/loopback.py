@@ -25,7 +25,7 @@ _ANONYMOUS_CALLER = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 
 
 @attrs.define
-class LoopbackListener(BaseListener):
+class TcpHttpListener(BaseListener):
     """A listening TCP socket for HTTP: either the API port on loopback, or the metrics port on any address."""
 
     group: int | None = None
@@ -49,7 +49,7 @@ class LoopbackListener(BaseListener):
     def identify_client(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
         return _ANONYMOUS_CALLER
 
-    def rebind(self) -> LoopbackListener:
+    def rebind(self) -> TcpHttpListener:
         """Retries the bind if the address was unavailable before, and returns the bound listener.
 
         Raises AddressInUse or AddressUnusable if the bind fails again.
@@ -57,7 +57,7 @@ class LoopbackListener(BaseListener):
         return self if self.unavailable_address is None else _bind_and_listen(self.unavailable_address, self.purpose)
 
 
-def open_tcp_listener(address: Address, purpose: str = "HTTP") -> LoopbackListener:
+def open_tcp_listener(address: Address, purpose: str = "HTTP") -> TcpHttpListener:
     """Returns a TCP listener for an address. If this machine lacks the address, the listener is bound later.
 
     For example, ::1 is missing while IPv6 is disabled. The agent serves its other sockets in the meantime. The `path`
@@ -74,10 +74,10 @@ def open_tcp_listener(address: Address, purpose: str = "HTTP") -> LoopbackListen
             raise
         # Use an unbound UDP socket as a placeholder. It has no port, so it never becomes readable.
         placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-        return LoopbackListener(address_text(address), placeholder, unavailable_address=address, purpose=purpose)
+        return TcpHttpListener(address_text(address), placeholder, unavailable_address=address, purpose=purpose)
 
 
-def _bind_and_listen(address: Address, purpose: str) -> LoopbackListener:
+def _bind_and_listen(address: Address, purpose: str) -> TcpHttpListener:
     """Opens a non-blocking TCP socket that listens on `address`. Raises AddressInUse or AddressUnusable.
 
     `purpose` is the port's name for error messages, such as "HTTP".
@@ -101,4 +101,4 @@ def _bind_and_listen(address: Address, purpose: str) -> LoopbackListener:
         if error.errno == errno.EADDRINUSE:
             raise AddressInUse(printable_address, purpose, f"--{purpose.lower()}") from error
         raise AddressUnusable(printable_address, error.strerror or str(error), error.errno, purpose) from error
-    return LoopbackListener(address_text(sock.getsockname()[:2]), sock, purpose=purpose)
+    return TcpHttpListener(address_text(sock.getsockname()[:2]), sock, purpose=purpose)

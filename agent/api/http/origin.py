@@ -28,7 +28,7 @@ from .faults import HttpFault
 _ALLOWED_FETCH_SITES = frozenset({"same-origin", "none"})
 
 
-def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) -> None:
+def reject_cross_site_request(authority: str, headers: Mapping[str, str], *, loopback: bool) -> None:
     """Raises HttpFault if a browser has sent, or may have sent, the request on behalf of another web site.
 
     `authority` is the requested host and port. `loopback` is true if the request arrived on the API's loopback TCP
@@ -36,7 +36,7 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
     """
     # On the loopback port, reject a host name that is not a loopback name or address, because it may indicate DNS
     # rebinding.
-    if loopback and not is_loopback(authority):
+    if loopback and not is_loopback_host(authority):
         raise HttpFault(
             HTTPStatus.MISDIRECTED_REQUEST,
             NoPermission(
@@ -61,7 +61,7 @@ def is_from_other_site(headers: Mapping[str, str]) -> bool:
     return headers.get("sec-fetch-site", "none") not in _ALLOWED_FETCH_SITES and not _is_top_level_navigation(headers)
 
 
-def is_loopback(authority: str) -> bool:
+def is_loopback_host(authority: str) -> bool:
     """Returns True if `authority`, a host with an optional port, is "localhost" or a loopback address.
 
     Any port number is accepted, because `ssh -L` changes the port, and the host alone reveals DNS rebinding.

@@ -68,7 +68,7 @@ class Lab:
             "detect": {"enabled": False},
             **overrides,
         }
-        self._agents[name] = await self._nursery.start(self._run, name, Config.of(config))
+        self._agents[name] = await self._nursery.start(self._run_agent_until_stopped, name, Config.of(config))
         if known:
             await self.until(self._do_all_agents_know_each_other)
         return self[name]
@@ -81,7 +81,7 @@ class Lab:
             for agent in self._agents.values()
         )
 
-    async def _run(self, name, config, task_status):
+    async def _run_agent_until_stopped(self, name, config, task_status):
         stop_requested = trio.Event()
         stopped = trio.Event()
         self._stop_events[name] = stop_requested, stopped

@@ -46,11 +46,11 @@ class Entry(NamedTuple):
     accepts: Callable = lambda _condition: True
 
 
-def names(nodes):
+def node_names(nodes):
     return [node.name for node in nodes]
 
 
-def is_plain(condition):
+def has_json_arguments(condition):
     """Returns True if all arguments of the test condition are strings, integers or dicts, which JSON can carry."""
     return all(isinstance(value, str | int | dict) for value in condition.given.values())
 
@@ -95,12 +95,12 @@ def call_library_function(function, node_format, cluster, arguments):
     result = function(nodes, task_or_requirement, **arguments)
     match result:
         case placement.Decision():
-            return Outcome(names(result.chosen), result.warnings)
+            return Outcome(node_names(result.chosen), result.warnings)
         case placement.Explanation():
-            return Outcome(names(result.chosen), result.hints)
+            return Outcome(node_names(result.chosen), result.hints)
         case placement.Filtered():
-            return Outcome(names(result.eligible), warnings=None)
-    return Outcome(names(result.nodes))
+            return Outcome(node_names(result.eligible), warnings=None)
+    return Outcome(node_names(result.nodes))
 
 
 def can_run_on_client_nodes(condition):
@@ -111,7 +111,7 @@ def can_run_on_client_nodes(condition):
     return condition.way not in ("amount of a Task", "amount in a field", "model of a map")
 
 
-def library():
+def library_entry_points():
     """Yields an entry point for each node-choosing function of `shoal.placement`, with each format of the nodes."""
     takes = {
         **dict.fromkeys(("select_best_node", "filter_candidates", "reasons_against"), ("task",)),
@@ -137,13 +137,13 @@ def call_query_method(method, client_type, cluster, arguments):
     is_replaced = isinstance(arguments.get("task"), placement.Task) and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
         decision = placement.select_best_node(cluster.nodes["members"], result)
-        return Outcome(names(decision.chosen), None if is_replaced else decision.warnings)
+        return Outcome(node_names(decision.chosen), None if is_replaced else decision.warnings)
     if method == "explain":
-        return Outcome(names(result.chosen), None if is_replaced else result.hints)
-    return Outcome(names(getattr(result, "nodes", result)), getattr(result, "warnings", ()))
+        return Outcome(node_names(result.chosen), None if is_replaced else result.hints)
+    return Outcome(node_names(getattr(result, "nodes", result)), getattr(result, "warnings", ()))
 
 
-def held(cluster, context_manager):
+def enter_and_exit_context(cluster, context_manager):
     """Enters and immediately exits a sync or async context manager, and returns the value that it yielded."""
 
     async def entered():
@@ -164,9 +164,9 @@ def call_reserve_method(method, client_type, cluster, arguments):
     shoal = cluster.handles[client_type]
     try:
         if method == "reserve":
-            claims = [held(cluster, shoal.reserve(**arguments))]
+            claims = [enter_and_exit_context(cluster, shoal.reserve(**arguments))]
         else:
-            claims = held(cluster, shoal.reserve_group(**{"copies": 1, **arguments}))
+            claims = enter_and_exit_context(cluster, shoal.reserve_group(**{"copies": 1, **arguments}))
     except NotReserved:
         return Outcome([])
     return Outcome([claim.node for claim in claims], claims[0].warnings)
@@ -178,7 +178,7 @@ def call_claim_method(cluster, arguments):
 
 
 def call_hold_method(cluster, arguments):
-    claim = held(cluster, cluster.client.hold(new_id(), **arguments))
+    claim = enter_and_exit_context(cluster, cluster.client.hold(new_id(), **arguments))
     return Outcome([claim.node] if claim.granted else [], claim.warnings)
 
 
@@ -204,7 +204,7 @@ def call_for_each_node(call, cluster, arguments):
     return Outcome([name for outcome in outcomes for name in outcome.names], outcomes[0].warnings)
 
 
-def clients():
+def client_entry_points():
     """Yields an `Entry` (a way to call shoal in a test) for each client method that chooses nodes."""
     query_arguments = ("require", "options", "copies")
     find_arguments = (*query_arguments, *AMOUNTS)
@@ -283,7 +283,7 @@ def make_api_call(name, cluster, arguments):
     return read_outcome_and_release_claims(cluster, cluster.client.call(name, args))
 
 
-def flags_of(cluster, arguments, copies_flag="--copies"):
+def arguments_to_flags(cluster, arguments, copies_flag="--copies"):
     """Converts the keyword arguments of a request to the equivalent command-line arguments of `shoal`.
 
     `copies_flag` is the flag with which the command takes the number of copies.
@@ -313,7 +313,7 @@ def run_shoal_command(command, cluster, arguments):
     """Runs a `shoal` command with JSON output, and returns the chosen nodes and the warnings."""
     if command == "place":
         arguments = {"task": "compile", **arguments}
-    words = flags_of(cluster, arguments, "--copies" if command.startswith("claim") else "--count")
+    words = arguments_to_flags(cluster, arguments, "--copies" if command.startswith("claim") else "--count")
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         main([*command.split(), "-o", "json", *words])
     response = json.loads(printed.getvalue())
@@ -327,12 +327,12 @@ def can_be_given_as_flags(condition):
     A task's own requirement cannot be combined with `--require`, because the flag replaces the requirement in the task
     file. The command line's own tests cover that replacement.
     """
-    return is_plain(condition) and condition.way != "the task's beside require"
+    return has_json_arguments(condition) and condition.way != "the task's beside require"
 
 
 def can_be_given_to_job(condition):
     """Returns True if a job can be given the test condition: its arguments fit in JSON, and include no `fallbacks`."""
-    return is_plain(condition) and "fallbacks" not in condition.given.get("options", ())
+    return has_json_arguments(condition) and "fallbacks" not in condition.given.get("options", ())
 
 
 def api_and_command_entry_points():
@@ -345,11 +345,11 @@ def api_and_command_entry_points():
     api_queries = {"find": ("require", "selector"), "place": ("task", "policy"), "explain": ("require",)}
     for name, extra_arguments in api_queries.items():
         call = functools.partial(make_api_call, name)
-        yield Entry(f"call {name}", (*common_arguments, *extra_arguments), call, accepts=is_plain)
+        yield Entry(f"call {name}", (*common_arguments, *extra_arguments), call, accepts=has_json_arguments)
 
     reserve_arguments = (*common_arguments, "require", "task", "policy", "node", "strategy")
     call = functools.partial(make_api_call, "reserve")
-    yield Entry("call reserve", reserve_arguments, call, needs_amount=True, accepts=is_plain)
+    yield Entry("call reserve", reserve_arguments, call, needs_amount=True, accepts=has_json_arguments)
 
     query_commands = {"find": ("selector",), "place": ("task", "policy", "model"), "explain lab": ("model",)}
     for command, extra_arguments in query_commands.items():
@@ -403,7 +403,7 @@ def start_job(kind, cluster, arguments):
     if kind == "function submit":
         submit(["true"], socket_path=cluster.client.socket_path, **arguments)
     else:
-        main([kind.split()[1], *flags_of(cluster, arguments), "--", "true"])
+        main([kind.split()[1], *arguments_to_flags(cluster, arguments), "--", "true"])
 
 
 def run_supervisor(cluster, arguments):
@@ -425,7 +425,7 @@ def can_be_supervised(condition):
     return can_be_given_to_job(condition) and condition.can_hold and "same" not in condition.given.get("options", ())
 
 
-def jobs():
+def job_and_supervisor_entry_points():
     takes = ("require", "node", "options", "copies", *AMOUNTS)
     for kind in ("function submit", "command submit", "command exec"):
         call = functools.partial(reserve_nodes_for_job, kind)
@@ -433,4 +433,9 @@ def jobs():
     yield Entry("method supervise", takes, run_supervisor, needs_amount=True, accepts=can_be_supervised)
 
 
-ENTRIES = [*library(), *clients(), *api_and_command_entry_points(), *jobs()]
+ENTRIES = [
+    *library_entry_points(),
+    *client_entry_points(),
+    *api_and_command_entry_points(),
+    *job_and_supervisor_entry_points(),
+]

@@ -33,7 +33,7 @@ LABELS = {
 SETTINGS = {"box": {"resources": {"seats": 20}}, "nas": {"node": {"only_for": "backup"}}}
 
 
-def facts(name):
+def node_properties(name):
     """Returns a dict of the named node's labels, custom resources and name. A missing key reads as 0."""
     return defaultdict(int, LABELS[name] | SETTINGS.get(name, {}).get("resources", {}), name=name)
 
@@ -66,7 +66,7 @@ class Condition(NamedTuple):
         """Returns True if the nodes with these names are a correct choice for this request."""
         if self.strays(names):
             return False
-        nodes = [facts(name) for name in names]
+        nodes = [node_properties(name) for name in names]
         return all(map(self.each, nodes)) and self.together(nodes)
 
     @property

@@ -11,59 +11,59 @@ from shoal.placement import Demand, Options, Task, infer_requirements
 from tests.integration.conditions.judge import LABELS, Condition
 
 
-def at_least(key, amount):
+def make_minimum_predicate(key, amount):
     return lambda node: node[key] >= amount
 
 
-def equal(key, value):
+def make_equality_predicate(key, value):
     return lambda node: node[key] == value
 
 
-def nobody(_node):
+def match_no_node(_node):
     return False
 
 
-def distinct(key):
+def make_all_distinct_predicate(key):
     return lambda nodes: len({node[key] for node in nodes}) == len(nodes)
 
 
-def shared(key):
+def make_all_equal_predicate(key):
     return lambda nodes: len({node[key] for node in nodes}) == 1
 
 
-WORDS = {"audited": equal("audited", 1), "hipaa": nobody}
+WORDS = {"audited": make_equality_predicate("audited", 1), "hipaa": match_no_node}
 TERMS = {
-    "has(audited)": equal("audited", 1),
-    "has(hipaa)": nobody,
-    "!spot": equal("spot", 0),
-    "!lab": nobody,
-    "lacks(lab)": nobody,
-    "rack=b": equal("rack", "b"),
-    "rack=z": nobody,
-    "rack in (b, z)": equal("rack", "b"),
-    "rack notin (a, b, c)": nobody,
-    "bays 5..7": at_least("bays", 5),
-    "bays 8..9": nobody,
-    "has(hipaa) | rack=b": equal("rack", "b"),
-    "runtime(ray)": nobody,
-    "gpu[vendor=amd]": nobody,
+    "has(audited)": make_equality_predicate("audited", 1),
+    "has(hipaa)": match_no_node,
+    "!spot": make_equality_predicate("spot", 0),
+    "!lab": match_no_node,
+    "lacks(lab)": match_no_node,
+    "rack=b": make_equality_predicate("rack", "b"),
+    "rack=z": match_no_node,
+    "rack in (b, z)": make_equality_predicate("rack", "b"),
+    "rack notin (a, b, c)": match_no_node,
+    "bays 5..7": make_minimum_predicate("bays", 5),
+    "bays 8..9": match_no_node,
+    "has(hipaa) | rack=b": make_equality_predicate("rack", "b"),
+    "runtime(ray)": match_no_node,
+    "gpu[vendor=amd]": match_no_node,
 }
 # Requirements on prices and on version prefixes, each with a predicate for the correct node. Comparing these labels as
 # plain strings or integers would choose a different node.
 VALUES = {
-    "price<=0.50": equal("price", "0.45"),
-    "price<0.1": nobody,
-    "price 1.5..3": equal("price", 2),
-    "price in (0.450, 7)": equal("price", "0.45"),
-    "kernel=6.1": equal("kernel", "6.1.5"),
-    "kernel!=6.12": equal("kernel", "6.1.5"),
-    "kernel!=6": nobody,
+    "price<=0.50": make_equality_predicate("price", "0.45"),
+    "price<0.1": match_no_node,
+    "price 1.5..3": make_equality_predicate("price", 2),
+    "price in (0.450, 7)": make_equality_predicate("price", "0.45"),
+    "kernel=6.1": make_equality_predicate("kernel", "6.1.5"),
+    "kernel!=6.12": make_equality_predicate("kernel", "6.1.5"),
+    "kernel!=6": match_no_node,
 }
 # A requirement that every node of the test cluster satisfies.
 ALWAYS = "hipaa | cpu_count>=1"
 
 
-def requirements():
+def requirement_conditions():
     """Yields test cases that pass a requirement on node labels in each possible form: as text, object or task.
 
     Each test case has the name of its form, the request's arguments, and a predicate for the correct nodes.
@@ -98,11 +98,13 @@ def requirements():
         yield Condition(f"{value_type} in require", {"require": text}, is_correct_node)
         yield Condition(f"{value_type} in a Task", {"task": task}, is_correct_node)
 
-    yield Condition("price in a selector", {"selector": "price<0.5", "require": ALWAYS}, equal("price", "0.45"))
-    yield Condition("selector", {"selector": "rack=b", "require": ALWAYS}, equal("rack", "b"))
+    yield Condition(
+        "price in a selector", {"selector": "price<0.5", "require": ALWAYS}, make_equality_predicate("price", "0.45")
+    )
+    yield Condition("selector", {"selector": "rack=b", "require": ALWAYS}, make_equality_predicate("rack", "b"))
 
 
-def amounts():
+def resource_amount_conditions():
     """Yields test cases that request CPUs, memory, GPUs or a custom resource, in each possible syntax."""
     # With the factor 1, the large node "box" has enough resources. With the factor 32, no node has enough.
     for factor in (1, 32):
@@ -110,11 +112,11 @@ def amounts():
         gib = 20 * factor
         mib = gib << 10
         gpus = 2 * factor
-        has_cpus = at_least("cpu_count", cpus)
-        has_memory = at_least("ram_mb", mib)
-        has_gpus = at_least("gpu_count", gpus)
-        has_gpu_memory = at_least("gpu_vram_mb", mib)
-        has_seats = at_least("seats", factor)
+        has_cpus = make_minimum_predicate("cpu_count", cpus)
+        has_memory = make_minimum_predicate("ram_mb", mib)
+        has_gpus = make_minimum_predicate("gpu_count", gpus)
+        has_gpu_memory = make_minimum_predicate("gpu_vram_mb", mib)
+        has_seats = make_minimum_predicate("seats", factor)
 
         for keywords, demand, description, has_enough in (
             ({"cpus": cpus}, Demand(cpus_milli=cpus * 1000), f"compile on {cpus} cores", has_cpus),
@@ -134,7 +136,7 @@ def amounts():
             yield Condition(f"amount in the command of a {type(task).__name__}", {"task": task}, has_gpus)
 
     # A keyword may lower the amount that the task's description asks for, but only with a warning.
-    yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, nobody, warning="99 GPUs")
+    yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, match_no_node, warning="99 GPUs")
 
 
 def _conditions_for_one_amount(keywords, demand, description, has_enough):
@@ -159,69 +161,81 @@ def _conditions_for_one_amount(keywords, demand, description, has_enough):
 
 def model_and_tool_conditions():
     """Yields test cases that ask for a language model, a GPU model or an installed tool."""
-    for name, holds in (("llama3:70b", at_least("ram_mb", 30 << 10)), ("giant:4000b", nobody)):
+    for name, holds in (("llama3:70b", make_minimum_predicate("ram_mb", 30 << 10)), ("giant:4000b", match_no_node)):
         yield Condition("model", {"model": name}, holds)
         yield Condition("model of a map", {"task": {"model": name}}, holds)
         yield Condition("model in words", {"task": f"ollama run {name}"}, holds)
     for card in ("L40", "H100"):
-        yield Condition("GPU name", {"task": f"train on an {card}"}, equal("gpu_name", f"NVIDIA {card}"))
+        yield Condition(
+            "GPU name", {"task": f"train on an {card}"}, make_equality_predicate("gpu_name", f"NVIDIA {card}")
+        )
     for tool in ("ffmpeg", "podman"):
-        holds = equal(f"tool_{tool}", 1)
+        holds = make_equality_predicate(f"tool_{tool}", 1)
         yield Condition("tool", {"task": Task(required_tools=tool)}, holds)
         yield Condition("tool in words", {"task": f"convert it with {tool}"}, holds, warning=tool)
 
 
-def nodes():
+def named_node_conditions():
     """Yields test cases that name a node to use, or nodes to avoid."""
     others = [name for name in LABELS if name != "mini"]
-    for avoided, holds in ((others, equal("name", "mini")), (list(LABELS), nobody)):
+    for avoided, holds in ((others, make_equality_predicate("name", "mini")), (list(LABELS), match_no_node)):
         yield Condition("avoid", {"options": {"avoid": avoided}}, holds)
-    yield Condition("avoid one text", {"options": Options(avoid="box"), "require": "audited"}, nobody)
-    yield Condition("node", {"node": "mini"}, equal("name", "mini"))
+    yield Condition("avoid one text", {"options": Options(avoid="box"), "require": "audited"}, match_no_node)
+    yield Condition("node", {"node": "mini"}, make_equality_predicate("name", "mini"))
     for more in ({"require": "audited"}, {"gpus": 1}, {"task": parse_requirement("audited")}):
-        yield Condition("node beside a condition", {"node": "mini", **more}, nobody)
+        yield Condition("node beside a condition", {"node": "mini", **more}, match_no_node)
 
 
-def groups():
+def placement_option_conditions():
     """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
     # The unrestricted nodes are in three racks, so three copies fit into distinct racks, and four do not.
     for copies in (3, 4):
         arguments = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
-        yield Condition("anti-affinity", arguments, together=distinct("rack"))
+        yield Condition("anti-affinity", arguments, together=make_all_distinct_predicate("rack"))
 
     # The option `same` requires the nodes of all copies to have the same value of a label.
     for label in ("rack", "bays"):
         arguments = {"copies": 2, "options": {"same": [label]}}
-        yield Condition("same", arguments, together=shared(label))
-        yield Condition("same, on several nodes", arguments | {"strategy": "strict_spread"}, together=shared(label))
+        yield Condition("same", arguments, together=make_all_equal_predicate(label))
+        yield Condition(
+            "same, on several nodes",
+            arguments | {"strategy": "strict_spread"},
+            together=make_all_equal_predicate(label),
+        )
 
     # These two requests are impossible: no rack has three nodes, and no node has the label "shelf".
     arguments = {"copies": 3, "strategy": "strict_spread", "options": {"same": ["rack"]}}
-    yield Condition("same, on several nodes", arguments, together=shared("rack"))
-    yield Condition("same", {"copies": 2, "options": {"same": ["shelf"]}}, nobody)
+    yield Condition("same, on several nodes", arguments, together=make_all_equal_predicate("rack"))
+    yield Condition("same", {"copies": 2, "options": {"same": ["shelf"]}}, match_no_node)
 
-    yield Condition("spread", {"copies": 3, "options": {"spread": {"label": "rack"}}}, together=distinct("rack"))
-    yield Condition("prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, equal("bays", 2))
+    yield Condition(
+        "spread", {"copies": 3, "options": {"spread": {"label": "rack"}}}, together=make_all_distinct_predicate("rack")
+    )
+    yield Condition(
+        "prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, make_equality_predicate("bays", 2)
+    )
 
     # Copies already run in the racks a and c, so spreading must choose rack b. `only` limits this test case to the
     # library, the methods that are tested on several client types, and the API calls.
     options = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
-    yield Condition("spread beside placed", {"options": options}, equal("rack", "b"), only=(" of ", "call "))
+    yield Condition(
+        "spread beside placed", {"options": options}, make_equality_predicate("rack", "b"), only=(" of ", "call ")
+    )
 
     # No node is in rack y, so the fallback requirement applies. Rack b exists, and rack z does not.
     for rack in ("b", "z"):
         arguments = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
-        yield Condition("fallback", arguments, equal("rack", rack))
+        yield Condition("fallback", arguments, make_equality_predicate("rack", rack))
 
     # The task's own needs still apply with a fallback. Of the two fallback racks, only rack c has this hardware.
     for description in ("train on an L40", "compile it on arm64"):
         arguments = {"task": description, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
-        yield Condition(f"fallback beside {description}", arguments, equal("rack", "c"))
+        yield Condition(f"fallback beside {description}", arguments, make_equality_predicate("rack", "c"))
 
 
-def closed_nodes():
+def restricted_node_conditions():
     """Yields test cases for the node "nas", whose setting `only_for` admits only work that explicitly asks for it."""
-    nas = equal("name", "nas")
+    nas = make_equality_predicate("name", "nas")
     for text in ("backup", "has(backup)", "node.name=nas", "(backup | !backup), bays>=8"):
         yield Condition("only_for", {"require": text}, nas, asks=True)
         yield Condition("only_for and a Task", {"task": Task(requirement=text)}, nas, asks=True)
@@ -232,4 +246,11 @@ def closed_nodes():
     yield Condition("only_for and a preference", {"options": {"prefer": [{"requirement": "backup"}]}})
 
 
-CONDITIONS = [*requirements(), *amounts(), *model_and_tool_conditions(), *nodes(), *closed_nodes(), *groups()]
+CONDITIONS = [
+    *requirement_conditions(),
+    *resource_amount_conditions(),
+    *model_and_tool_conditions(),
+    *named_node_conditions(),
+    *restricted_node_conditions(),
+    *placement_option_conditions(),
+]

@@ -12,10 +12,10 @@ from tests.deadlines import PATIENCE
 GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768}
 
 
-async def until(holds):
+async def poll_until(predicate):
     """Polls until the function `holds` returns true, and fails after a timeout."""
     with trio.fail_after(PATIENCE):
-        while not holds():  # noqa: ASYNC110 - the agent has no event to wait on
+        while not predicate():  # noqa: ASYNC110 - the agent has no event to wait on
             await trio.sleep(0.05)
 
 
@@ -49,8 +49,8 @@ def pair(tmp_path):
         async with open_agent(second_config) as second:
             first_config = build_config("one", sealed, gossip={"seeds": [address_text(second.address)]})
             async with open_agent(first_config) as first:
-                await until(lambda: len(first.view) == len(second.view) == 2)
-                await until(lambda: all(record.capabilities and record.vitals for record in first.view))
+                await poll_until(lambda: len(first.view) == len(second.view) == 2)
+                await poll_until(lambda: all(record.capabilities and record.vitals for record in first.view))
 
                 async def call_with_client(function, socket=first_config.api.socket):
                     """Runs `function(client)` in a thread with a blocking client, by default of the first agent."""

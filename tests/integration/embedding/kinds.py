@@ -33,7 +33,7 @@ ITERATOR_METHODS = {"watch", "events", "stream"}
 
 CLIENT_METHODS = methods_of(Client)
 AIO_METHODS = CLIENT_METHODS - {"labels_set", "labels_unset"}
-OF_THREAD = AIO_METHODS - {"close"} | {"changes", "on_change"}
+THREAD_METHODS = AIO_METHODS - {"close"} | {"changes", "on_change"}
 AWAITED_IN_TRIO = methods_of(ClaimCalls) | {"published", "watch", "supervise", "joined"}
 EMBEDDED_METHODS = methods_of(Queries) | AWAITED_IN_TRIO | {"replica", "changes", "situation"}
 
@@ -58,7 +58,7 @@ class Kind(NamedTuple):
 KINDS = [
     Kind("Client", lambda config: Client(config.api.socket), CLIENT_METHODS, has_service=True),
     Kind("Replica", lambda config: Client(config.api.socket).replica(), CLIENT_METHODS, has_service=True),
-    Kind("AgentThread", AgentThread, OF_THREAD),
+    Kind("AgentThread", AgentThread, THREAD_METHODS),
     Kind("AgentProcess", AgentProcess, CLIENT_METHODS),
     Kind("aio.Client", lambda config: aio.Client(config.api.socket), AIO_METHODS, AIO_METHODS, has_service=True),
     Kind(
@@ -104,7 +104,7 @@ class Caller:
     @contextlib.asynccontextmanager
     async def opened(self, config):
         """Opens the client or agent with this configuration, and keeps it in `self.target` during the block."""
-        async with self._block(self.is_async, self.kind.open, config) as self.target:
+        async with self._enter_context_manager(self.is_async, self.kind.open, config) as self.target:
             yield
 
     def __getattr__(self, name):
@@ -113,7 +113,7 @@ class Caller:
             bound = functools.partial(getattr(self.target, name), *args, **keywords)
             is_awaited = name in self.kind.awaited
             if name in CONTEXT_MANAGER_METHODS:
-                return self._block(is_awaited, bound)
+                return self._enter_context_manager(is_awaited, bound)
             if name in ITERATOR_METHODS:
                 return self._open_iterator(is_awaited, bound)
             return bound() if is_awaited else self.plainly(bound)
@@ -144,7 +144,7 @@ class Caller:
         return await self.plainly(method, *args)
 
     @contextlib.asynccontextmanager
-    async def _block(self, is_awaited, method, *args):
+    async def _enter_context_manager(self, is_awaited, method, *args):
         """Enters the context manager that `method(*args)` returns, which is async if `is_awaited`. Yields its value."""
         manager = await self.plainly(method, *args)
         async with contextlib.AsyncExitStack() as stack:

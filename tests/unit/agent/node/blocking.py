@@ -11,33 +11,33 @@ from shoal.agent.node.record.record_manager import NodeRecordManager
 from shoal.agent.node.schedule import NodeSchedule
 
 
-def _blocking(plan, queue="changes"):
+def _make_blocking_method(plan, queue_attribute="changes"):
     """Returns a synchronous method that plans a state change with `plan`, writes it to disk, and applies it.
 
     `queue` is the name of the attribute that holds the object's `ChangeQueue`.
     """
 
     def method(self, *args, **keywords):
-        return getattr(self, queue).execute_blocking(partial(plan, self, *args, **keywords))
+        return getattr(self, queue_attribute).execute_blocking(partial(plan, self, *args, **keywords))
 
     return method
 
 
 class BlockingSchedule(NodeSchedule):
-    change = _blocking(NodeSchedule.plan_change)
+    change = _make_blocking_method(NodeSchedule.plan_change)
 
 
 class BlockingRecord(NodeRecordManager):
-    set_labels = _blocking(NodeRecordManager.plan_set_labels, "label_changes")
-    unset_labels = _blocking(NodeRecordManager.plan_unset_labels, "label_changes")
+    set_labels = _make_blocking_method(NodeRecordManager.plan_set_labels, "label_changes")
+    unset_labels = _make_blocking_method(NodeRecordManager.plan_unset_labels, "label_changes")
 
 
 class BlockingKeys(KeyManager):
-    install = _blocking(KeyManager.plan_install_key)
-    rotate = _blocking(KeyManager.plan_rotate_key)
-    use = _blocking(KeyManager.plan_use_key)
-    remove = _blocking(KeyManager.plan_remove_key)
-    _adopt_keys_of_member = _blocking(KeyManager.plan_document_adoption)
+    install = _make_blocking_method(KeyManager.plan_install_key)
+    rotate = _make_blocking_method(KeyManager.plan_rotate_key)
+    use = _make_blocking_method(KeyManager.plan_use_key)
+    remove = _make_blocking_method(KeyManager.plan_remove_key)
+    _adopt_keys_of_member = _make_blocking_method(KeyManager.plan_document_adoption)
 
     def _queue_document(self, document, member, epochs):
         """Processes a key list that another node has gossiped at once, instead of leaving it for a background task."""

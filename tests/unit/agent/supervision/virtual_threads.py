@@ -52,7 +52,7 @@ class VirtualThreads:
     def wait(self, holds, seconds=None):
         """Lets other threads run until the predicate `holds` is true or `seconds` have passed. Returns `holds()`."""
         if not (holds() or self._is_closed):
-            gate = self._enter(holds, math.inf if seconds is None else seconds)
+            gate = self._register_waiting_thread(holds, math.inf if seconds is None else seconds)
             self._wake_next_thread()
             gate.acquire()
         if self._is_closed:
@@ -70,7 +70,7 @@ class VirtualThreads:
             threading.Thread.join(thread)
         assert not self.errors
 
-    def _enter(self, predicate, seconds):
+    def _register_waiting_thread(self, predicate, seconds):
         """Registers a thread as waiting for the predicate `predicate`, with a timeout of `seconds`.
 
         Returns the semaphore on which that thread must block.
@@ -104,7 +104,7 @@ class VirtualThreads:
 
             def start(self):
                 # Queue the new thread as ready to run. It blocks on this semaphore until the clock gives it a turn.
-                self.gate = clock._enter(lambda: True, 0)
+                self.gate = clock._register_waiting_thread(lambda: True, 0)
                 clock.threads.append(self)
                 super().start()
 

@@ -9,31 +9,31 @@ NOW = 1000.0
 GIB = 1024
 
 
-def cards(gib, count=1, vendor="nvidia"):
+def discrete_gpus(gib, count=1, vendor="nvidia"):
     """Returns a group of `count` discrete GPUs with `gib` GiB of memory each."""
     return DeviceGroup(kind="gpu", vendor=vendor, vram_mb=gib * GIB, count=count)
 
 
-def on_chip(gib, vendor="apple"):
+def integrated_gpu(gib, vendor="apple"):
     """Returns an integrated GPU that can use `gib` GiB of the machine's main memory."""
     return DeviceGroup(kind="gpu", vendor=vendor, unified=True, memory_mb=int(gib * GIB))
 
 
 # Maps each type of machine to a tuple of its CPU cores, its memory in GiB, and any GPUs.
 MACHINES = {
-    "pi": (4, 8, on_chip(8, "broadcom")),
-    "nuc": (8, 32, on_chip(16, "intel")),
-    "air": (8, 8, on_chip(5.3)),
-    "mini": (10, 24, on_chip(16)),
-    "studio": (16, 128, on_chip(96)),
-    "halo": (32, 128, on_chip(96, "amd")),
-    "gaming": (12, 32, cards(8)),
-    "rtx": (16, 64, cards(24)),
-    "radeon": (16, 64, cards(24, vendor="amd")),
-    "twin": (24, 128, cards(24, 2)),
-    "odd": (16, 64, cards(24), cards(12)),
-    "two_makes": (16, 32, cards(24), cards(24, vendor="amd")),
-    "dgx": (128, 2048, cards(80, 8)),
+    "pi": (4, 8, integrated_gpu(8, "broadcom")),
+    "nuc": (8, 32, integrated_gpu(16, "intel")),
+    "air": (8, 8, integrated_gpu(5.3)),
+    "mini": (10, 24, integrated_gpu(16)),
+    "studio": (16, 128, integrated_gpu(96)),
+    "halo": (32, 128, integrated_gpu(96, "amd")),
+    "gaming": (12, 32, discrete_gpus(8)),
+    "rtx": (16, 64, discrete_gpus(24)),
+    "radeon": (16, 64, discrete_gpus(24, vendor="amd")),
+    "twin": (24, 128, discrete_gpus(24, 2)),
+    "odd": (16, 64, discrete_gpus(24), discrete_gpus(12)),
+    "two_makes": (16, 32, discrete_gpus(24), discrete_gpus(24, vendor="amd")),
+    "dgx": (128, 2048, discrete_gpus(80, 8)),
     "server": (64, 512),
 }
 

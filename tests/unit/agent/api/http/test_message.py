@@ -19,7 +19,7 @@ def read(data, step=None):
     try:
         for piece in pieces:
             exchange.feed(piece)
-            while (asked := exchange.next_request()) is not None:
+            while (asked := exchange.parse_next_request()) is not None:
                 found.append(asked)
                 exchange.encode_response(200, {}, b"ok")
                 if not exchange.prepare_for_next_request():
@@ -147,10 +147,10 @@ def test_chunked_body_over_the_size_limit_gets_413():
     exchange.feed(request(b"POST / HTTP/1.1", b"Transfer-Encoding: chunked"))
     for _ in range(message.MAX_BODY_BYTES // 60_000):
         exchange.feed(chunk)
-        assert exchange.next_request() is None
+        assert exchange.parse_next_request() is None
     exchange.feed(chunk)
     with pytest.raises(HttpFault) as caught:
-        exchange.next_request()
+        exchange.parse_next_request()
     assert caught.value.status == 413
 
 
@@ -177,31 +177,31 @@ def test_eof_in_the_middle_of_a_request_raises_an_http_fault():
     for begun in (b"GET / HT", request(b"POST / HTTP/1.1", b"Content-Length: 5", body=b"{}")):
         exchange = HttpServerCodec()
         exchange.feed(begun)
-        assert exchange.next_request() is None
+        assert exchange.parse_next_request() is None
         exchange.feed(b"")
         with pytest.raises(HttpFault, match="ended in the middle of"):
-            exchange.next_request()
+            exchange.parse_next_request()
     exchange = HttpServerCodec()
     exchange.feed(b"")
-    assert exchange.next_request() is None
+    assert exchange.parse_next_request() is None
     assert exchange.is_input_exhausted
 
 
 def test_request_with_expect_100_continue_gets_the_interim_response():
     exchange = HttpServerCodec()
     exchange.feed(request(b"POST /v1/find HTTP/1.1", b"Content-Length: 2", b"Expect: 100-continue"))
-    assert exchange.next_request() is None
+    assert exchange.parse_next_request() is None
     assert exchange.is_client_awaiting_100_continue
     assert exchange.encode_100_continue().startswith(b"HTTP/1.1 100 ")
     assert not exchange.is_client_awaiting_100_continue
     exchange.feed(b"{}")
-    assert exchange.next_request().body == b"{}"
+    assert exchange.parse_next_request().body == b"{}"
 
 
 def test_an_answer_to_head_has_the_length_and_no_body():
     exchange = HttpServerCodec()
     exchange.feed(request(b"HEAD / HTTP/1.1"))
-    exchange.next_request()
+    exchange.parse_next_request()
     answer = exchange.encode_response(200, {"content-type": "text/plain"}, b"hello")
     assert answer.endswith(b"\r\n\r\n")
     assert b"content-length: 5" in answer

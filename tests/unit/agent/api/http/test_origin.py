@@ -1,6 +1,6 @@
 import pytest
 from shoal.agent.api.http.faults import HttpFault
-from shoal.agent.api.http.origin import check_origin, is_loopback
+from shoal.agent.api.http.origin import is_loopback_host, reject_cross_site_request
 
 
 @pytest.mark.parametrize(
@@ -8,8 +8,8 @@ from shoal.agent.api.http.origin import check_origin, is_loopback
     ["localhost", "LOCALHOST:7932", "127.0.0.1", "127.0.0.1:80", "127.9.9.9", "[::1]", "[::1]:7932", "localhost:1"],
 )
 def test_loopback_names_and_addresses_are_accepted_as_host(authority):
-    assert is_loopback(authority)
-    check_origin(authority, {}, loopback=True)
+    assert is_loopback_host(authority)
+    reject_cross_site_request(authority, {}, loopback=True)
 
 
 @pytest.mark.parametrize(
@@ -22,11 +22,11 @@ def test_loopback_names_and_addresses_are_accepted_as_host(authority):
 )  # fmt: skip
 def test_non_loopback_host_header_on_a_loopback_port_gets_421(authority):
     if authority != "localhost:":
-        assert not is_loopback(authority)
+        assert not is_loopback_host(authority)
         with pytest.raises(HttpFault) as caught:
-            check_origin(authority, {}, loopback=True)
+            reject_cross_site_request(authority, {}, loopback=True)
         assert (caught.value.status, caught.value.error.kind) == (421, "no-permission")
-    check_origin(authority, {}, loopback=False)
+    reject_cross_site_request(authority, {}, loopback=False)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_non_loopback_host_header_on_a_loopback_port_gets_421(authority):
 )
 def test_cross_origin_request_gets_403(headers):
     with pytest.raises(HttpFault) as caught:
-        check_origin("localhost:7932", headers, loopback=True)
+        reject_cross_site_request("localhost:7932", headers, loopback=True)
     assert caught.value.status == 403
 
 
@@ -57,9 +57,9 @@ def test_cross_origin_request_gets_403(headers):
     ],
 )
 def test_same_origin_requests_and_browser_navigations_are_accepted(headers):
-    check_origin("localhost:7932", headers, loopback=True)
+    reject_cross_site_request("localhost:7932", headers, loopback=True)
 
 
 def test_request_with_an_origin_header_on_a_unix_socket_is_rejected():
     with pytest.raises(HttpFault):
-        check_origin("localhost", {"origin": "http://localhost"}, loopback=False)
+        reject_cross_site_request("localhost", {"origin": "http://localhost"}, loopback=False)
