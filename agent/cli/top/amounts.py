@@ -35,7 +35,7 @@ def get_node_gpus(node_row: TableRow) -> list[Answer]:
 
 
 def get_node_resource_amounts(node_row: TableRow, resource: str) -> Answer | None:
-    """Returns the node's total, claimed and available amounts of the resource `resource`, or None if unknown."""
+    """Returns the node's total, claimed and available amounts of a resource such as `cpus`, or None if unknown."""
     return node_row["stock"]["pools"].get(resource) if node_row.get("stock") else None
 
 
@@ -78,14 +78,18 @@ def split_gpu_memory_by_usage(gpu: Answer) -> UsageAmounts:
     return _split_total_by_usage(gpu["memory_mb"], gpu["claimed_mb"], gpu["foreign_mb"], gpu["free_mb"])
 
 
-def _split_total_by_usage(total: float, claimed: float, foreign: float, free: float) -> UsageAmounts:
-    """Splits `total` into the amounts for a usage bar.
+def _split_total_by_usage(total: float, claimed: float, used_without_claim: float, free: float) -> UsageAmounts:
+    """Splits the total amount of a resource into the segments of a usage bar.
 
-    What is neither claimed nor free counts as used without a claim, up to the amount `foreign`. Any remainder counts as
-    reserved.
+    `used_without_claim` is capped at the amount that is neither claimed nor free. Any remainder counts as reserved.
     """
     rest = max(0, total - claimed - free)
-    return {CLAIMED: claimed, FOREIGN: min(foreign, rest), FREE: free, RESERVED: max(0, rest - foreign)}
+    return {
+        CLAIMED: claimed,
+        FOREIGN: min(used_without_claim, rest),
+        FREE: free,
+        RESERVED: max(0, rest - used_without_claim),
+    }
 
 
 def sum_resource_usage(rows: Iterable[TableRow], resource: str) -> UsageAmounts:

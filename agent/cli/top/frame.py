@@ -26,8 +26,7 @@ _COLUMN_DROP_ORDER = (
 )
 _MAX_WIDTHS = {"name": 24, "node": 24, "state": 24, "gpu": 56, "model": 20, "note": 30}
 _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
-# A terminal needs this many lines to show the totals of GPUs, CPUs and memory. A shorter one shows only the first
-# total.
+# Minimum terminal height for showing all three totals: GPUs, CPUs and memory. A shorter terminal shows only one total.
 _MIN_HEIGHT_FOR_ALL_TOTALS = 16
 _TOTALS = (
     ("GPUs", "gpus", format_resource_count),
@@ -85,13 +84,13 @@ def render_screen(state: TopState, width: int, height: int, clock: str) -> list[
     footer = [_render_prompt_line(state)]
     if state.shows_help:
         help_screen = [*header, *((line, "") for line in _HELP)]
-        return _pad_to_screen_size(help_screen[: height - 1], width, height - 1) + _truncate_lines_to_width(
-            footer, width
-        )
+        help_lines = _pad_to_screen_size(help_screen[: height - 1], width, height - 1)
+        return help_lines + _truncate_lines_to_width(footer, width)
 
     columns = _GPU_COLUMNS if state.shows_gpus else NODE_TABLE_COLUMNS
     rows = list(_expand_nodes_to_gpu_rows(state, node_rows)) if state.shows_gpus else node_rows
-    # The panels below the table get a third of the body (up to 8 lines), or all lines that the table does not need.
+    # The panels below the table get a third of the body, at most 8 lines. If the table is short, they also get the
+    # lines that the table does not need.
     body_height = height - len(header) - len(footer)
     panels_height = max(min(8, body_height // 3), body_height - len(rows) - 2)
     panels = _render_wait_queue_panel(state, panels_height)
@@ -119,7 +118,7 @@ def _render_title_line(state: TopState, clock: str) -> str:
 
 
 def _render_notice_line(state: TopState) -> list[StyledLine]:
-    """Returns at most one line for below the totals: an error, an isolation warning, or the active filter."""
+    """Returns at most one header line: an error, a warning that this node hears no other node, or the active filter."""
     if state.problem:
         return [(state.problem, _BAD)]
     if state.status.get("isolated"):
@@ -154,9 +153,8 @@ def _render_resource_totals(rows: Sequence[TableRow], width: int) -> list[str]:
 
 def _render_load_and_memory_totals(live_nodes: Sequence[TableRow]) -> str:
     """Returns one line with the total CPU count, load average and memory of the given nodes."""
-    cpus, ram = (
-        sum(_int_or_zero(get_node_labels(row).get(key)) for row in live_nodes) for key in ("cpu_count", "ram_mb")
-    )
+    cpus = sum(_int_or_zero(get_node_labels(row).get("cpu_count")) for row in live_nodes)
+    ram = sum(_int_or_zero(get_node_labels(row).get("ram_mb")) for row in live_nodes)
     free = sum(_int_or_zero(get_node_vital(row, "ram_available_mb")) for row in live_nodes)
     load = sum(_int_or_zero(get_node_vital(row, "load1_centi")) for row in live_nodes) / 100
     return f"{cpus} CPUs, load {load:.1f}  memory {format_mebibytes(ram)}, {format_mebibytes(free)} free"
@@ -316,19 +314,15 @@ def _render_table(
     """
     width, height = size
     offset = max(0, min(offset, len(rows) - (height - 1)))
-    shown = rows[offset : offset + height - 1]
-    fitted = _fit_column_widths(all_columns, shown, width)
-    columns, widths = list(fitted), list(fitted.values())
-    lines: list[StyledLine] = [
-        (_join_aligned_cells([column.header for column in columns], widths, columns).ljust(width), _HEAD)
-    ]
-    lines += [
-        (
-            _join_aligned_cells([_format_table_cell(column, row) for column in columns], widths, columns),
-            _choose_row_style(row),
-        )
-        for row in shown
-    ]
+    visible_rows = rows[offset : offset + height - 1]
+    width_by_column = _fit_column_widths(all_columns, visible_rows, width)
+    columns = list(width_by_column)
+    widths = list(width_by_column.values())
+    header = _join_aligned_cells([column.header for column in columns], widths, columns)
+    lines: list[StyledLine] = [(header.ljust(width), _HEAD)]
+    for row in visible_rows:
+        cells = [_format_table_cell(column, row) for column in columns]
+        lines.append((_join_aligned_cells(cells, widths, columns), _choose_row_style(row)))
     return lines + [("", "")] * (height - len(lines))
 
 
@@ -380,10 +374,11 @@ def _truncate_with_ellipsis(text: str, width: int) -> str:
 
 
 def _choose_row_style(row: TableRow) -> str:
-    """Returns the ANSI style code for a table row.
+    """Returns the ANSI style code for a table row, based on the state and load of the row's node.
 
-    A row is red if its node is dead or overloaded, and dim if the node is gone for another reason. It is yellow if the
-    node is suspect, unschedulable or nearly out of CPU or memory. The rows of GPUs ignore the node's load.
+    A dead node is red, and a node that is gone for another reason is dim. A suspect or unschedulable node is yellow.
+    Any other node is red if it is overloaded, and yellow if it is nearly out of CPU or memory. The rows of GPUs ignore
+    the node's load.
     """
     if row["state"] in GONE_STATES:
         return _BAD if row["state"] == "dead" else _DIM
@@ -391,8 +386,10 @@ def _choose_row_style(row: TableRow) -> str:
         return _WARN
     if "device" in row:
         return ""
-    full = any(isinstance(value := column.value(row), float) and value >= _FULL_PERCENT for column in (BUSY, USED))
+    is_nearly_full = any(
+        isinstance(value := column.value(row), float) and value >= _FULL_PERCENT for column in (BUSY, USED)
+    )
     cpus = amounts.get_node_resource_amounts(row, "cpus")
     if cpus and _int_or_zero(get_node_vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
         return _BAD
-    return _WARN if full else ""
+    return _WARN if is_nearly_full else ""

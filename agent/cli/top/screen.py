@@ -58,7 +58,8 @@ class Screen:
     def __init__(self, *, use_colour: bool) -> None:
         self._use_colour = use_colour
         self._has_utf8 = locale.getencoding().lower().replace("-", "") == "utf8"
-        self._in, self._out = sys.stdin.fileno(), sys.stdout.fileno()
+        self._in = sys.stdin.fileno()
+        self._out = sys.stdout.fileno()
         self._saved_modes: list[Any] | None = None
         self._handlers: dict[int, Any] = {}
         # Signals write to this pipe, which wakes up the `select` call that waits for key presses.
@@ -135,9 +136,9 @@ class Screen:
 
     def draw_lines(self, lines: Sequence[StyledLine]) -> None:
         """Redraws the whole screen with `lines`, in a single write."""
-        text = "\r\n".join(
-            f"{_add_colour_codes(text, style) if self._use_colour else text}\x1b[K" for text, style in lines
-        )
+        styled_texts = (_add_colour_codes(text, style) if self._use_colour else text for text, style in lines)
+        # ESC[K erases the rest of a line, ESC[H moves to the top left corner, and ESC[J erases the rest of the screen.
+        text = "\r\n".join(f"{line}\x1b[K" for line in styled_texts)
         self._write(f"\x1b[H{text if self._has_utf8 else text.translate(ASCII)}\x1b[J")
 
     def _write(self, text: str) -> None:
@@ -164,7 +165,7 @@ class Screen:
 
 
 def _add_colour_codes(text: str, style: str) -> str:
-    """Adds ANSI escape codes that draw `text` in the style `style`, and each usage symbol in its own colour."""
+    """Adds ANSI escape codes that apply `style` to the text, and give each usage symbol such as `■` its own colour."""
     text = _SYMBOL_RUN_PATTERN.sub(lambda run: f"\x1b[0;{COLOURS[run[1]]}m{run[0]}\x1b[0;{style or 0}m", text)
     return f"\x1b[{style}m{text}\x1b[0m" if style else text
 

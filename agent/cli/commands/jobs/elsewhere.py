@@ -37,7 +37,7 @@ def format_truncated_list(items: Sequence[str]) -> str:
     return ", ".join(items[:_MAX_LISTED_ITEMS]) + more
 
 
-def _readable_shared_home_queues(queues: QueueFinder) -> list[SharedHomeQueue]:
+def _find_readable_queues_in_shared_home(queues: QueueFinder) -> list[SharedHomeQueue]:
     """Returns the other job queues in the shared home directory whose jobs have not all expired.
 
     Prints a warning for each queue whose database cannot be read.
@@ -59,15 +59,15 @@ def shared_home_queue_clients(queues: QueueFinder) -> list[QueueClient]:
     """
     return [
         queue if queue.has_unfinished_jobs() else queue.as_offline_client("")
-        for queue in _readable_shared_home_queues(queues)
+        for queue in _find_readable_queues_in_shared_home(queues)
     ]
 
 
 def find_queues_of_other_nodes(queues: QueueFinder, *, allow_ssh_login: bool) -> list[QueueClient]:
-    """Returns the job queues of other nodes whose jobs `shoal jobs` should list.
+    """Returns the user's job queues on other nodes, whose jobs `shoal jobs` should list.
 
-    Nodes that do not share this home directory need an ssh login. Their queues are included only if `logs_in` is true.
-    Otherwise a warning names those nodes.
+    Nodes that do not share this home directory need an ssh login. Their queues are included only if `allow_ssh_login`
+    is true. Otherwise a warning names those nodes.
     """
     clients = shared_home_queue_clients(queues)
     nodes = sorted(queues.claims_of_queues_outside_shared_home())
@@ -147,13 +147,13 @@ def warn_of_unreachable_queues(queues: Iterable[QueueClient]) -> None:
 def find_unfinished_jobs_of_other_nodes(
     queues: QueueFinder, job_name: str | None
 ) -> list[tuple[list[str], Callable[[], QueueClient]]]:
-    """Finds the user's unfinished jobs that were submitted on other nodes, optionally only those called `name`.
+    """Finds the user's unfinished jobs that were submitted on other nodes, optionally only those named `job_name`.
 
     Returns one pair for each job queue: the job ids, and a function that returns a client for that queue.
     """
     jobs_by_queue: list[tuple[list[str], Callable[[], QueueClient]]] = []
     # Queues in the shared home directory are read from their databases.
-    for queue in _readable_shared_home_queues(queues):
+    for queue in _find_readable_queues_in_shared_home(queues):
         job_numbers = queue.snapshot.store.unfinished_job_ids(job_name)
         ids = [f"{number}{queues.node_suffix_for_job_id(queue, number)}" for number in job_numbers]
         if ids:
@@ -197,8 +197,8 @@ def take_over_queues_of_node(node: str, queues: QueueFinder, options: argparse.N
             except ShoalError as error:
                 errors.append(error)
 
-    # Ignore refusals if some queue was moved. A node that came back with a new id may also have a new queue, and the
-    # takeover of that queue is expected to be refused. Sorting puts any other error first.
+    # Raise the first error, but ignore `Refused` errors if a queue is now hosted here. A node that came back with a new
+    # id may also have a new job queue, and the takeover of that queue is expected to be refused.
     errors.sort(key=lambda error: isinstance(error, Refused))
     if errors and not (hosted_here and isinstance(errors[0], Refused)):
         raise errors[0]

@@ -44,9 +44,9 @@ def summarise_claims_by_job(claims: Iterable[TableRow], waiters: Iterable[TableR
     rows_by_job: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
     for list_index, rows in enumerate((claims, waiters)):
         for row in rows:
-            job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.qualified_job_id(row)) or _GANG_SUFFIX_PATTERN.sub(
-                "", row["claim_id"]
-            )
+            # Group by the job id without its task index, or by the claim id if the claim belongs to no job.
+            array_job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.qualified_job_id(row))
+            job_id = array_job_id or _GANG_SUFFIX_PATTERN.sub("", row["claim_id"])
             rows_by_job.setdefault((row["user"], job_id), ([], []))[list_index].append(row)
     sorted_by_user = sorted(rows_by_job.items(), key=lambda item: item[0][0])
     return [_build_job_summary_row(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]
@@ -54,7 +54,7 @@ def summarise_claims_by_job(claims: Iterable[TableRow], waiters: Iterable[TableR
 
 def _build_job_summary_row(user: str, job_id: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
     """Summarises the claims and waiting requests of one job as a row for `shoal jobs --everyone`."""
-    # An entry is None if that claim has no time limit. The job then has no known end either.
+    # `ends_s` is None for a claim with no known end time. In that case, the end of the whole job is unknown.
     seconds_until_end = [claim.get("ends_s") for claim in claims]
     first_waiter: TableRow = waiters[0] if waiters else {}
     return {
@@ -80,12 +80,12 @@ def gpu_idle_seconds_by_task(claims: Iterable[TableRow]) -> dict[str, float]:
     The key is the task's id, such as `17_3`, or the claim id if the claim has no job id. A task with several claims
     counts as idle only while the GPUs of all its claims are idle.
     """
-    idle_seconds_by_claim: dict[str, list[float]] = {}
+    idle_seconds_by_task: dict[str, list[float]] = {}
     for claim in claims:
         if claim["gpus"]:
             task = claim.get("job") or _GANG_SUFFIX_PATTERN.sub("", claim["claim_id"])
-            idle_seconds_by_claim.setdefault(task, []).append(claim.get("idle_s") or 0.0)
-    return {task: min(seconds) for task, seconds in idle_seconds_by_claim.items() if min(seconds)}
+            idle_seconds_by_task.setdefault(task, []).append(claim.get("idle_s") or 0.0)
+    return {task: min(seconds) for task, seconds in idle_seconds_by_task.items() if min(seconds)}
 
 
 def format_gpu_idle_note(idle_seconds: float | None) -> str:
@@ -93,8 +93,8 @@ def format_gpu_idle_note(idle_seconds: float | None) -> str:
 
     Short pauses are normal, for example while a job loads its data.
     """
-    time = claim_texts.format_gpu_idle_time({"idle_s": idle_seconds})
-    return time and f"GPU idle for {time}"
+    idle_time = claim_texts.format_gpu_idle_time({"idle_s": idle_seconds})
+    return idle_time and f"GPU idle for {idle_time}"
 
 
 def _format_job_state(job_row: TableRow) -> str:

@@ -62,10 +62,10 @@ def _extend_job_or_claim(options: argparse.Namespace) -> None:
 
 
 def _try_extend_job(agent: JobClient, typed_id: str, extra_seconds: float) -> Answer | None:
-    """Extends the time limit of one of the user's jobs by `extra_seconds` seconds, and returns the new limit.
+    """Adds `extra_seconds` to the time limit of one of the user's jobs, and returns the new limit.
 
-    Returns None if the id may be a claim id instead: if it has no job id's form, if the user has no job queue, or if it
-    has no `@NODE` suffix and matches no job.
+    Returns None if `typed_id` may be a claim id instead. That is the case if it is not a valid job id, if the user has
+    no job queue, or if it has no `@NODE` suffix and matches no job.
     """
     try:
         target = parse_job_id(typed_id)
@@ -81,7 +81,10 @@ def _try_extend_job(agent: JobClient, typed_id: str, extra_seconds: float) -> An
 
 
 def _extend_claim(agent: JobClient, claim_id: str, extra_seconds: float) -> Answer:
-    """Extends the time limit of a claim by `extra_seconds` seconds. The result has the same fields as for a job."""
+    """Adds `extra_seconds` to the time limit of a claim. Returns the new limit and the remaining time.
+
+    The result also has task counts, so that the caller can print it like the result for a job.
+    """
     try:
         response = agent.call("extend", {"claim_id": claim_id, "by_s": extra_seconds})
     except NoMatch:

@@ -37,9 +37,9 @@ class JobFinderByName:
         self._known_claims: set[str | None] = {None}
 
     def find_job_ids(self) -> list[JobId]:
-        """Returns the running jobs with this name. Raises ShoalError if no job is found.
+        """Returns the ids of the running jobs with this name. Raises ShoalError if no job is found.
 
-        If no job is running, returns the job that failed last, or else the jobs that are still waiting.
+        If no job is running, returns the job that ended last, or else the jobs that are still waiting.
         """
         if worker_jobs := self.find_jobs_of_new_workers():
             self._warn_if_service_is_down()
@@ -76,9 +76,9 @@ class JobFinderByName:
         return any(map(belongs_to_current_user, (*response["workers"], *response["supervisors"])))
 
     def _warn_if_service_is_down(self) -> None:
-        """Warns, with the latest failure, if the service is down because its workers keep failing.
+        """Prints a warning with the latest failure if the service is down because its workers keep failing.
 
-        The log of the newest worker does not contain that error yet.
+        The warning is needed because the log of the currently running worker does not show the error yet.
         """
         for service in fetch_service_statuses(self._agent, self._name):
             if service.state == "down" and service.failure and belongs_to_current_user(service.to_map()):
@@ -91,14 +91,9 @@ class JobFinderByName:
             return self._agent.call("workers", {"name": self._name})
         return {"workers": [], "supervisors": []}
 
-    def _own_supervisor_node_names(self) -> list[str]:
-        return sorted(
-            {
-                row["node"]
-                for row in self._fetch_workers_and_supervisors()["supervisors"]
-                if belongs_to_current_user(row)
-            }
-        )
+    def _find_nodes_running_own_supervisors(self) -> list[str]:
+        supervisors = self._fetch_workers_and_supervisors()["supervisors"]
+        return sorted({supervisor["node"] for supervisor in supervisors if belongs_to_current_user(supervisor)})
 
     def _search_job_queues(self) -> list[tuple[JobId, TableRow]]:
         """Searches the user's job queues for jobs with this name, and returns the id and summary of each.
@@ -107,7 +102,7 @@ class JobFinderByName:
         has a supervisor with this name.
         """
         queues = [self._queues.local_queue, *shared_home_queue_clients(self._queues)]
-        for node in self._own_supervisor_node_names():
+        for node in self._find_nodes_running_own_supervisors():
             try:
                 if isinstance(queue := self._queues.current_queue_of_node(node), RemoteQueue):
                     queues.append(queue)
@@ -154,9 +149,10 @@ class JobFinderByName:
 
 
 def _failure_timestamp(task: TableRow) -> float:
-    """Returns the timestamp by which tasks are compared to find the latest failure, or 0 if there is none.
+    """Returns the timestamp by which tasks are compared to find the latest failure, or 0 if the task has none.
 
     This is normally the time at which the task ended. For a cancelled task it is the start time, because a supervisor
-    cancels healthy workers as well as hung ones. A cancelled task is thus chosen only if it started after all failures.
+    cancels healthy workers as well as hung workers. A cancelled task is thus chosen only if it started after all
+    failures.
     """
     return (task["state"] != CANCELLED and task["ended_at"]) or task["started_at"] or 0

@@ -31,7 +31,8 @@ def _find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableR
 
     The id of an array job also matches its tasks. An id without `@NODE` matches that job number on every node.
     """
-    response, rows = agent.call("claims", {"all": True}), list[TableRow]()
+    response = agent.call("claims", {"all": True})
+    rows: list[TableRow] = []
     for row in (*response.get("waiters", ()), *response["claims"]):
         # Skip a row whose `job` field is not a job id. Any program may put arbitrary text in that field.
         with contextlib.suppress(UsageError):
@@ -59,14 +60,16 @@ def other_users_job_hint(agent: JobClient, target: JobId) -> str | None:
     Returns None unless the job has claims or waiting requests, and all of them belong to other users.
     """
     try:
-        rows, is_admin = _find_job_waiters_and_claims(agent, target), agent.hello()["level"] == "admin"
+        rows = _find_job_waiters_and_claims(agent, target)
+        is_admin = agent.hello()["level"] == "admin"
     except ShoalError:
         return None
     if not rows or any(map(belongs_to_current_user, rows)):
         return None
-    user, full_id = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.qualified_job_id(rows[0])).node)
-    how = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
-    return f"{user} has a job {full_id}; {how} cancel {full_id}"
+    user = rows[0]["user"]
+    full_id = target.replace(node=parse_job_id(claim_texts.qualified_job_id(rows[0])).node)
+    cancel_advice = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
+    return f"{user} has a job {full_id}; {cancel_advice} cancel {full_id}"
 
 
 def cancel_job_of_other_user(agent: JobClient, target: JobId, user: str | None) -> Answer:
@@ -107,7 +110,7 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
                 response = agent.call("cancel", {"claim_id": row["claim_id"]})
                 is_still_stopping |= bool(response["limit_s"])
                 task_counts[row["job"]] = row.get("count", 1)
-            # The id of an array task has the form `17_3@NODE`.
+            # Keep polling if the row is a task of an array job, whose id has the form `17_3@NODE`.
             if target.task is None and "_" in row["job"].partition("@")[0]:
                 poll_until = time.monotonic() + _NEXT_TASK_WAIT_SECONDS
         if time.monotonic() >= min(poll_until, deadline):
@@ -143,7 +146,8 @@ def cancel_all_work_of_user(agent: JobClient, user: str) -> tuple[list[Answer], 
     for node, row in user_work:
         claim_id = row["claim_id"]
         try:
-            # Do not cancel the id if it also matches another user's claim on that node, either `ID` itself or `ID.N`.
+            # Skip a claim id that would also cancel another user's claim on the same node: a claim with the same id, or
+            # with that id plus a suffix such as `.0`.
             prefix = f"{claim_id}."
             if any(other_node == node and other_id.startswith(prefix) for other_node, other_id in other_users_ids):
                 raise Refused(f"{claim_id} is left alone, because another user has this id there too")

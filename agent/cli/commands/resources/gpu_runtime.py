@@ -36,10 +36,14 @@ class _GpuLibrary:
     """
 
     def __init__(self, library: ctypes.CDLL, prefix: str) -> None:
-        self._library, self.prefix = library, prefix
+        self._library = library
+        self.prefix = prefix
 
     def call(self, function_name: str, *arguments: object) -> None:
-        """Calls the library function whose name is the prefix plus `name`. Raises if it is missing or fails."""
+        """Calls a CUDA or HIP function, given its name without the prefix `cu` or `hip`.
+
+        Raises `_CallFailed` if the library lacks the function, or if the function returns an error code.
+        """
         # Prefer the `_v2` function, because only cuDeviceGetUuid_v2 returns a distinct UUID for each MIG instance.
         names = (f"{self.prefix}{function_name}_v2", f"{self.prefix}{function_name}")
         function = next(filter(None, (getattr(self._library, symbol, None) for symbol in names)), None)

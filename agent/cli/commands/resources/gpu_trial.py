@@ -70,8 +70,8 @@ def print_gpu_check_report(report: Answer) -> None:
     output.write_table(report["gpus"], _COLUMNS)
     for todo in {row["todo"] for row in report["gpus"] if "todo" in row}:
         output.write_lines(f"\nwhat to do\n  {todo}")
-    # A row has `variables` only if its GPU was claimed. A GPU with a known fault is never claimed, so it needs no
-    # warning.
+    # Warn that shoal still grants a GPU that was claimed and then failed the check. Only a claimed GPU has `variables`.
+    # A GPU with a known fault was never claimed, and needs no warning.
     if any(row["level"] == _PROBLEM and row["variables"] for row in report["gpus"]):
         output.warn(_STILL_GRANTED_WARNING)
 
@@ -93,9 +93,8 @@ def _claim_and_check_gpu(shoal: Client, gpu: TableRow) -> dict[str, Any]:
         if not claim.granted:
             return {"level": _SKIPPED, "what": f"it was not granted: {claim.reason}"}
         environment = claim.environ()
-        level, message = _check_only_claimed_gpu_is_visible(
-            gpu, _query_gpu_runtime_in_subprocess(gpu["vendor"], environment)
-        )
+        runtime_output = _query_gpu_runtime_in_subprocess(gpu["vendor"], environment)
+        level, message = _check_only_claimed_gpu_is_visible(gpu, runtime_output)
 
     variables = {name: environment[name] for name in _GPU_SELECTION_VARIABLES if environment.get(name)}
     assignments = " ".join(f"{name}={value}" for name, value in variables.items())

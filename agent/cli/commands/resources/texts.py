@@ -26,10 +26,10 @@ def format_claimed_resources(claim: TableRow, *, identities: bool = True) -> str
 def _format_claimed_gpus(claim: TableRow, *, identities: bool) -> str:
     if not claim["gpus"]:
         return ""
-    part = format_gpu_share(claim)
-    memory = output.format_mebibytes(claim["gpu_memory_mb"]) if part and claim.get("gpu_memory_mb") else ""
+    share = format_gpu_share(claim)
+    memory = output.format_mebibytes(claim["gpu_memory_mb"]) if share and claim.get("gpu_memory_mb") else ""
     details = ", ".join(filter(None, (memory, format_gpu_ids(claim) if identities else "")))
-    return (f"{part} of " if part else "") + f"GPU {format_gpu_indices(claim)}" + (f" ({details})" if details else "")
+    return (f"{share} of " if share else "") + f"GPU {format_gpu_indices(claim)}" + (f" ({details})" if details else "")
 
 
 def format_gpu_indices(claim: TableRow) -> str:
