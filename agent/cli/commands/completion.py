@@ -72,6 +72,11 @@ class _CompletionCommand(Subcommand):
     """
 
     def main(self, name: str, arguments: Sequence[str]) -> int:
+        """Runs `shoal completion`, and returns the exit code.
+
+        For `shoal completion words -- ...`, prints the completion candidates, one per line. An extra first line tells
+        the shell script whether to complete file names instead.
+        """
         if tuple(arguments[:2]) != _COMPLETION_REQUEST_PREFIX:
             return super().main(name, arguments)
         kind, candidates = find_completions(arguments[2:])

@@ -86,6 +86,7 @@ def _run_all_checks(options: argparse.Namespace) -> TableRow:
         *_collect_check_findings("workers", check_services(shoal)),
         *_collect_check_findings("ports", check_worker_ports(shoal)),
     ]
+    # Count the agent's own checks and the checks of workers toward the overall health, but not outdated processes.
     is_healthy = agent_report["well"] and all(finding["level"] == "ok" for finding in worker_findings)
     version_findings = _collect_check_findings("versions", check_for_outdated_processes(shoal))
     findings = [*agent_report["findings"], *version_findings, *worker_findings]
@@ -96,10 +97,9 @@ def _run_all_checks(options: argparse.Namespace) -> TableRow:
 
 
 def _collect_check_findings(check_name: str, check_results: Iterator[tuple[str, str, str]]) -> Iterator[TableRow]:
-    """Runs a check by consuming its generator, and converts each (level, description, fix) to a row of the report.
+    """Runs a check's generator, and converts each (level, description, suggested fix) to a row of the report.
 
-    If the check raises a ShoalError, the error becomes the check's only row, so that the other checks are still
-    reported.
+    If the check raises a ShoalError, a single row reports that error, so that the other checks can still run.
     """
     try:
         rows = list(check_results)

@@ -28,11 +28,11 @@ from .. import output
 # Maximum number of ssh logins in one run of `shoal doctor`. The nodes are chosen at random, so later runs test other
 # nodes.
 _MAX_LOGINS = 8
-# Timeout for one ssh login, which is longer than ssh's own ConnectTimeout. The check also starts no further login once
-# it has run for this long.
+# Timeout for one ssh login. This timeout is longer than ssh's ConnectTimeout option. The ssh check also starts no
+# further login once the whole check has run for this long.
 _LOGIN_TIMEOUT_S = 15.0
-# After a refused ssh login, the doctor tries no login for this long. The job queue slows its own logins to the same
-# rate.
+# After a refused ssh login, `shoal doctor` tries no further login for this many seconds, unless `--ssh` is given. The
+# job queue slows its ssh logins to the same rate.
 _PAUSE_AFTER_REFUSAL_S = 600.0
 _FORCE_CHECK_COMMAND = "shoal doctor --ssh"
 
@@ -40,8 +40,8 @@ _FORCE_CHECK_COMMAND = "shoal doctor --ssh"
 def check_ssh_logins(shoal: Client, *, is_forced: bool) -> Iterator[tuple[str, str, str]]:
     """Tests ssh logins to other nodes, and yields each result as (level, description, suggested fix).
 
-    The test is skipped if the user probably does not need ssh, or if a login was refused recently. The flag `--ssh`
-    forces the test in both cases.
+    The test is skipped if the user probably does not need ssh, or if a login was refused recently. `is_forced`, which
+    the flag `--ssh` sets, runs the test in both cases.
     """
     other_nodes = [node for node in shoal.members(labels=False, states=["alive"]) if not node.here]
     refusal_file = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
@@ -76,8 +76,8 @@ def _reason_to_skip_ssh_check(nodes: Sequence[Node]) -> str:
 def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) -> Iterator[tuple[str, str, str]]:
     """Logs in to randomly chosen nodes one at a time, and yields each failure as (level, description, suggested fix).
 
-    A summary follows, unless every node was tried and failed. The first refused login ends the test, and its error is
-    saved in `refusal_file`.
+    The last result is a summary, which is omitted if logins to all nodes were tried and failed. The first refused login
+    ends the test, and ssh's error message is saved in `refusal_file`.
     """
     # Raise now if ssh is not installed, so that the error is reported once and not for each node.
     ssh.client_command(os.environb)
@@ -99,7 +99,8 @@ def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) ->
             continue
         yield "warning", ssh_error, _suggest_fix_for_failed_login(node, ssh_error)
         if ssh.is_login_denied(ssh_error):
-            # Stop, and make later runs pause too, because repeated refusals could get this machine banned.
+            # Stop the test, and save the refusal so that later runs also wait, because repeated failed logins could get
+            # this machine banned.
             with contextlib.suppress(OSError, ShoalError):
                 state_dirs.make_private_directory(str(refusal_file.parent))
                 refusal_file.write_text(ssh_error, encoding="utf-8")

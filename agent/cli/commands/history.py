@@ -64,7 +64,10 @@ def observe(options: argparse.Namespace) -> None:
     *WORK_ARGUMENTS,
 )
 def fail(options: argparse.Namespace) -> None:
-    """Records that work failed on a node, so that placement avoids the node for that kind of work."""
+    """Records that work failed on a node, so that placement excludes the node or ranks it lower for a while.
+
+    If a task is given, the failure applies only to that kind of work.
+    """
     response = call_agent(
         options, "fail", node=options.node, failure=options.failure, task=build_history_task_argument(options) or None
     )
@@ -73,7 +76,10 @@ def fail(options: argparse.Namespace) -> None:
 
 
 def _describe_failure_effect(failure: TableRow | None) -> str:
-    """Describes how a newly recorded failure affects placement. `failure` is None if the history was too full."""
+    """Describes how a newly reported failure affects placement.
+
+    `failure` is None if the agent did not record the failure, because its history of failures is full.
+    """
     if failure is None:
         return "the failure was not recorded: the history is full of failures that expire later"
     work = _format_kind_of_work(failure)
@@ -118,7 +124,7 @@ def history(options: argparse.Namespace) -> None:
 
 
 def _format_kind_of_work(history_entry: TableRow) -> str:
-    """Formats the kind of work that a history entry is about, such as `inference (ollama)`.
+    """Formats the kind of work that a history entry is about, such as `local-llm-inference (ollama)`.
 
     A tool and its backend often have the same name, so repeated names are shown only once.
     """

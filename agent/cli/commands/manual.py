@@ -68,9 +68,8 @@ _EXIT_CODES = (
 )
 def manual(options: argparse.Namespace) -> None:
     """Prints the roff source of the manual page shoal(1) or shoal.toml(5)."""
-    output.write_lines(
-        (render_commands_man_page() if options.page == COMMANDS_PAGE else render_settings_man_page()).rstrip()
-    )
+    page = render_commands_man_page() if options.page == COMMANDS_PAGE else render_settings_man_page()
+    output.write_lines(page.rstrip())
 
 
 def render_commands_man_page() -> str:

@@ -26,14 +26,14 @@ _MAX_LABEL_CHANGES_SHOWN = 8
 def watch(options: argparse.Namespace) -> None:
     """Prints changes in the cluster as they happen, until the user interrupts the command."""
     output_format = options.output
-    last_seen = ClusterEventFormatter(painted=output.should_use_colour())
+    formatter = ClusterEventFormatter(painted=output.should_use_colour())
     for event in create_agent_client(options).events(labels=output_format != "name", vitals=options.vitals):
         if output_format in ("json", "jsonl"):
             output.write_json(event, indent=None)
         elif output_format == "name":
             output.write_shell_safe_names(_nodes_in_event(event))
         else:
-            output.write_lines(*last_seen.record_and_format_event(event))
+            output.write_lines(*formatter.record_and_format_event(event))
         sys.stdout.flush()
 
 
@@ -74,26 +74,26 @@ class ClusterEventFormatter:
         return f"{timestamp}  {output.colour_node_state(event_type) if self._uses_colour else event_type}  {node_text}"
 
 
-def _describe_node_change(event: TableRow, old_node: TableRow, node: TableRow) -> str:
+def _describe_node_change(event: TableRow, old_node: TableRow, new_node: TableRow) -> str:
     """Describes in one line what an event changed about a node.
 
     `old_node` is the node's state before the event, and is empty if that state is unknown.
     """
     kind = event["event"]
     if kind == "record":
-        return _describe_name_and_label_changes(old_node, node)
+        return _describe_name_and_label_changes(old_node, new_node)
     if kind == "vitals":
-        return f"load {output.format_load_average(node)}, {output.format_available_memory(node)} free"
+        return f"load {output.format_load_average(new_node)}, {output.format_available_memory(new_node)} free"
     if kind in ("load", "claim-lost"):
         return output.to_printable(event.get("detail") or "")
     if kind == "schedule":
-        return _describe_scheduling_change(old_node, node)
+        return _describe_scheduling_change(old_node, new_node)
     if kind == "address":
         return f"was {old_node.get('addr', 'unknown')}"
     if kind == "replaced":
-        return f"generation {old_node.get('generation', 'unknown')} -> {node['generation']}"
+        return f"generation {old_node.get('generation', 'unknown')} -> {new_node['generation']}"
     if kind == "name-conflict" and (other := event["other"]):
-        return f"{node['node_id'][:8]} has the same name as {other['node_id'][:8]} at {other['addr']}"
+        return f"{new_node['node_id'][:8]} has the same name as {other['node_id'][:8]} at {other['addr']}"
     return ""
 
 
@@ -108,15 +108,16 @@ def _describe_scheduling_change(old_node: TableRow, new_node: TableRow) -> str:
 
 
 def _describe_name_and_label_changes(old_node: TableRow, new_node: TableRow) -> str:
-    """Describes the changes to a node's name and labels. If the old labels are unknown, gives only the label count."""
+    """Describes the changes to a node's name and labels. If the old labels are unknown, only counts the labels."""
     if new_node["error"] is not None:
         return f"record unreadable: {new_node['error']}"
-    old_labels, new_labels = output.get_node_labels(old_node), output.get_node_labels(new_node)
+    old_labels = output.get_node_labels(old_node)
+    new_labels = output.get_node_labels(new_node)
     if old_node.get("labels") is None:
         return f"{len(new_labels)} labels"
-    changes = (
-        [f"name {old_node['name']} -> {new_node['name']}"] if old_node["name"] not in ("", new_node["name"]) else []
-    )
+    changes: list[str] = []
+    if old_node["name"] not in ("", new_node["name"]):
+        changes.append(f"name {old_node['name']} -> {new_node['name']}")
     changes += [
         _format_label_change(key, old_labels, new_labels)
         for key in sorted({**old_labels, **new_labels})
