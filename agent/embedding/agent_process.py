@@ -21,7 +21,7 @@ class ChildAgent(Client):
     def joined(self, timeout: float = 60.0) -> None:
         """Waits until the agent has joined a cluster. Raises DeadlinePassed after `timeout` seconds.
 
-        Like the other embedded agents, an agent without seeds waits until another node joins it.
+        If the agent has no seed addresses, the wait lasts until another node joins the agent.
         """
         deadline = time.monotonic() + requests.clamp_timeout_seconds(timeout, float("inf"))
         while not self.status()["joined"]:
@@ -71,7 +71,8 @@ class AgentProcess:
     def stop(self) -> None:
         """Makes the agent leave the cluster, and waits for its process to exit.
 
-        Does nothing in a forked child, or when called again.
+        The process is killed if it has not exited after 10 seconds. Does nothing in a forked child, or when called
+        again.
         """
         if self._pid == os.getpid():
             atexit.unregister(self.stop)

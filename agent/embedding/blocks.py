@@ -12,7 +12,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class EitherBlock(Generic[_Value, _AsyncValue]):
-    """A context manager that delegates to a blocking one under `with`, and to an async one under `async with`."""
+    """Combines two context managers: `with` enters the blocking one, and `async with` enters the async one."""
 
     def __init__(
         self, blocking: AbstractContextManager[_Value], awaited: AbstractAsyncContextManager[_AsyncValue]

@@ -32,10 +32,10 @@ class ChangeCallbackDispatcher:
         """One function for each delayed callback. Calling the function delivers that callback's pending changes."""
 
     def begin_write(self, write: object) -> None:
-        """Registers a disk write, so that callbacks are delayed until the write ends.
+        """Registers a disk write, so that the program's callbacks are delayed until the write ends.
 
-        The write is ignored if a callback is already delayed. Otherwise overlapping writes could delay that callback
-        forever.
+        If a callback is already waiting for an earlier write, the new write is not registered. Otherwise overlapping
+        writes could delay that callback forever.
         """
         if not self._delayed_deliveries:
             self._running_writes.add(write)
@@ -53,7 +53,7 @@ class ChangeCallbackDispatcher:
     async def deliver_changes(
         self, callback: Callable[[Change], object], subscription: Subscription, scope: trio.CancelScope
     ) -> None:
-        """Passes each change of the subscription to `call`, until `scope` is cancelled."""
+        """Passes each cluster change from the subscription to `callback`, until `scope` is cancelled."""
 
         def deliver_pending_changes(first_event: NodeEvent | EventsLost, caught_up: trio.Event) -> None:
             for event in [first_event, *iter(subscription.pop_event, None)]:
@@ -65,6 +65,7 @@ class ChangeCallbackDispatcher:
             while True:
                 event = await subscription.next_change()
                 if self._running_writes:
+                    # Delay the callback during the disk write. `end_write` delivers the changes when the write ends.
                     caught_up = trio.Event()
                     self._delayed_deliveries.append(functools.partial(deliver_pending_changes, event, caught_up))
                     await caught_up.wait()

@@ -27,8 +27,8 @@ _ANSWER_SECONDS = 2.0
 class LocalAgent(NamedTuple):
     """Describes the agent that already runs on this machine.
 
-    `difference` says why that agent is not in the cluster that the program has configured. It is empty if no mismatch
-    was found.
+    `cluster_mismatch` says why that agent is not in the cluster that the program has configured. It is empty if no
+    mismatch was found.
     """
 
     node_id: str
@@ -42,10 +42,10 @@ class LocalAgent(NamedTuple):
         return settings_match and not self.difference
 
     def config_for_separate_agent(self, config: Config) -> Config | None:
-        """Returns the settings for a separate agent to use instead of this one, or None to keep using this one.
+        """Returns the settings for starting a separate agent, or None if the program should use the running agent.
 
-        A separate agent is wanted only if this agent is embedded in another program, and would stop with that program.
-        The result is also None if `config` gives the separate agent no way to join a cluster.
+        A separate agent is wanted only if the running agent is embedded in another program, and would stop with that
+        program. The result is also None if `config` gives the separate agent no way to join a cluster.
         """
         gossip, status = config.gossip, self.status
         is_embedded_in_other_program = status.get("program_pid") not in (None, os.getpid())

@@ -1,4 +1,4 @@
-"""Keeps the node attributes readable that programs written for shoal's first release may use.
+"""Provides the node attributes that programs written for shoal's first release may still read.
 
 In that release, an embedded agent returned placement's internal objects: `NodeRecord`, `NodeFacts` and `Decision`.
 Their attributes stay readable on the result objects that replaced them. shoal itself does not use these aliases.

@@ -13,12 +13,14 @@ import threading
 
 from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
-# Minimum interval between two queries for each to count as a separate chance to read a message from the agent.
+# Minimum interval between two chances to read a message from the agent. A query that finds the program running counts
+# as such a chance.
 CHANCE_SECONDS = 0.05
-# The program must have had this many chances to read a message before its copy of the view is declared outdated.
+# The program must have had this many chances to read a message from the agent, before its cached cluster view is
+# declared outdated.
 _REQUIRED_CHANCES = 20
-# Chances to read a message count only after this many seconds of silence. An earlier chance proves nothing, because
-# the agent may have come back since then.
+# Seconds of silence from the agent after which the program's chances to read a message begin to count. An earlier
+# chance proves nothing, because the agent may have come back since then.
 _FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
 
 _log = logging.getLogger("shoal.client")
@@ -33,7 +35,9 @@ class AgentSilenceTracker:
         """Counts the moments at which the program was running, but still had no new message from the agent."""
         self._next_chance_at = since + _FIRST_CHANCE_SECONDS
         self._outdated = threading.Lock()
-        """The first thread that declares the replica outdated takes this lock and logs a warning. It is never released.
+        """Taken by the first thread that declares the replica outdated, so that only one warning is logged.
+
+        The lock is never released.
         """
 
     @property
@@ -42,6 +46,8 @@ class AgentSilenceTracker:
 
     def try_decide_if_outdated(self, now: float) -> bool:
         """Decides whether the agent has been silent for so long that the replica is outdated, and sets `is_outdated`.
+
+        The call also records that the program is running, and so could have read a message.
 
         Returns False if it is too early to decide, because messages may be waiting unread. The caller must then sleep
         for `CHANCE_SECONDS`, and call again.

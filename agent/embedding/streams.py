@@ -40,9 +40,9 @@ class SystemTask:
     def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
         self.scope: trio.CancelScope = trio.CancelScope()
         self._ended = trio.Event()
-        trio.lowlevel.spawn_system_task(self._run_until_cancelled, work)
+        trio.lowlevel.spawn_system_task(self._run_in_cancel_scope, work)
 
-    async def _run_until_cancelled(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_in_cancel_scope(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             with self.scope:
                 await work()
@@ -59,7 +59,7 @@ class SystemTask:
 class TaskStream:
     """A streaming API call whose handler runs as a task in the embedded agent's event loop.
 
-    `until_end` returns a context manager that raises AgentClosed when the agent stops.
+    `interrupt_on_stop` returns a context manager that raises AgentClosed when the agent stops.
     """
 
     def __init__(
@@ -68,14 +68,14 @@ class TaskStream:
         call: str,
         args: Mapping[str, Any],
         caller: Caller,
-        until_end: Callable[[], contextlib.AbstractContextManager[None]],
+        interrupt_on_stop: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
         definition = api.get_call(call)
         if not isinstance(definition, Stream):
             raise UsageError(f"the call {call} is not a stream", hint="use call()")
         request = api.validate_request(definition, args, caller)
-        # Bound the buffer, so that a slow reader applies backpressure as it does on the socket. Streams that hold a
-        # claim or a runtime get an unbounded buffer, because a slow reader must not delay the renewal of a claim.
+        # Bound the buffer, so that a slow reader applies backpressure as it does on the socket. The exception is a
+        # stream that keeps a resource, such as a claim, because a slow reader must not delay the claim's renewal.
         sender, self._answers = trio.open_memory_channel[Answer](
             math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
         )
@@ -86,7 +86,7 @@ class TaskStream:
         async def run() -> None:
             with sender:
                 try:
-                    with until_end(), api.track_running_call(definition, request):
+                    with interrupt_on_stop(), api.track_running_call(definition, request):
                         await definition.run(request, sender.send)
                 except ShoalError as error:
                     self._error = error

@@ -48,7 +48,8 @@ _Value = TypeVar("_Value")
 async def _run_in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
     """Calls `work` in a thread, and returns its result.
 
-    The thread does not count against trio's default limit of 40 threads, because each held claim occupies a thread.
+    The call bypasses trio's default limit of 40 threads. Each held claim occupies a thread, so claims could use up that
+    limit.
     """
     return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=abandon, limiter=trio.CapacityLimiter(math.inf))
 
@@ -145,7 +146,10 @@ class SocketChanges:
         self._reader.scope.cancel()
 
     async def _forward_changes_to_queue(self, token: str) -> None:
-        """Forwards the changes after the resume token to the queue. After an error, forwards that error forever."""
+        """Watches the cluster from the resume token onwards, and puts each change into the queue.
+
+        If the watch fails, puts the error into the queue repeatedly, so that every later read raises it.
+        """
         watch: Any = _AsyncClientAdapter(self._client).watch(resume=token, **self._selection)
         try:
             async with contextlib.aclosing(watch):
@@ -163,11 +167,14 @@ class SocketChanges:
         return await self.next_change()
 
     async def next_change(self) -> Change:
-        """Waits for the next change, and returns it."""
+        """Waits for the next change, and returns it. If the watch has failed, raises its error."""
         return _return_change_or_raise(await self._changes.receive())
 
     def take(self) -> Change | None:
-        """Returns the next change without waiting, or None if no change is ready."""
+        """Returns the next change without waiting, or None if no change is ready.
+
+        If the watch has failed, raises its error.
+        """
         with contextlib.suppress(trio.WouldBlock):
             return _return_change_or_raise(self._changes.receive_nowait())
         return None
@@ -295,6 +302,6 @@ class TrioClient(Client):
         return SocketChanges(self, labels=labels, vitals=vitals)
 
     async def joined(self) -> None:
-        """Waits until the agent has joined a cluster."""
+        """Waits without a time limit until the agent has joined a cluster."""
         while not (await _run_in_thread(self.status))["joined"]:  # noqa: ASYNC110 - the socket has no event for it
             await trio.sleep(RETRY_SECONDS)
