@@ -51,6 +51,7 @@ class ShoalPlugin(WorkerPlugin):
     async def setup(self, worker: Any) -> None:
         """Publishes the Dask worker. Its role is set to the scheduler's id, to tell several Dask clusters apart."""
         scheduler = await worker.scheduler.identity()
+        # Publish the Dask worker's memory limit in MiB, and those of its resources whose names are valid label keys.
         resources = {
             key: int(amount) for key, amount in worker.state.total_resources.items() if KEY_PATTERN.fullmatch(key)
         }

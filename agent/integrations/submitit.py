@@ -84,8 +84,8 @@ def _open_job(job_id: str) -> Generator[Job]:
     job._known = _cached_queue_finder(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
     try:
         yield job
-    # Discard the cached connections, because this connection is lost, or was interrupted in the middle of a response.
     except (Unreachable, KeyboardInterrupt):
+        # Discard the cached connections, because this connection is lost, or was interrupted during a response.
         _cached_queue_finder.cache_clear()
         raise
 
@@ -97,7 +97,7 @@ def _array_id_of_task(job_id: str) -> str:
 
 
 class _QueueWatcher(core.InfoWatcher):
-    """Caches the states of all jobs of this program. It sends one query to the job queue for each job array."""
+    """Caches the states of all jobs of this program. An update queries the job queue once for each job array."""
 
     def update(self) -> None:
         """Refreshes the cached states of all unfinished jobs. Logs a warning for a job that cannot be queried."""
@@ -208,13 +208,13 @@ class ShoalJob(core.Job[Any]):
                 message += f"; all nodes must share {self.paths.folder}"
             raise utils.UncompletedJobError(message) from None
 
-    def _find_traceback_of_any_rank(self, copies: int) -> str:
+    def _find_traceback_of_any_rank(self, process_count: int) -> str:
         """Returns the traceback of the first of the job's processes that recorded an error, or "" if none did.
 
         When one process of a multi-process job fails, shoal stops the other processes, which then have no result of
         their own.
         """
-        for rank in range(copies):
+        for rank in range(process_count):
             with contextlib.suppress(FileNotFoundError):
                 outcome, trace = utils.pickle_load(utils.JobPaths(self.paths._folder, self.job_id, rank).result_pickle)
                 if outcome == "error":
@@ -347,11 +347,12 @@ def _job_options_from_parameters(parameters: dict[str, Any]) -> dict[str, Any]:
         # Request whole GPUs if possible, and otherwise a share of one GPU, rounded down to thousandths.
         "gpus": gpus_per_node // tasks_per_node or (1000 * gpus_per_node // tasks_per_node) / 1000 or None,
     }
-    # shoal's own parameters take precedence.
+    # Let shoal's own parameters, such as `gpus`, override the values derived from submitit's generic parameters.
     for name in (*_RESOURCE_PARAMETERS, *_PLACEMENT_PARAMETERS):
         if name in parameters:
             options[name] = parameters[name]
 
+    # Run several processes as a gang-scheduled job, and place them as `nodes` and `tasks_per_node` suggest.
     process_count = nodes * tasks_per_node
     if process_count > 1:
         if nodes == 1:
@@ -415,8 +416,9 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
     def _handle_signals(self, paths: utils.JobPaths, submission: utils.DelayedSubmission) -> None:
         """Installs a SIGTERM handler that saves a checkpoint of the submitted function, and exits.
 
-        shoal sends SIGTERM at the time limit, at a cancellation, and when the node shuts down. Raises
-        UncompletedJobError if the job's previous attempt saved no checkpoint.
+        shoal sends SIGTERM at the time limit, at a cancellation, and when the node shuts down. No handler is installed
+        if the function has no checkpoint method and the job cannot be requeued. Raises UncompletedJobError if the job's
+        previous attempt declined to save a checkpoint.
         """
         # The previous attempt leaves this marker file if it had no checkpoint to save. The job must then not run again.
         no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
@@ -491,13 +493,12 @@ def _capture_hydra_task_errors() -> list[BaseException]:
 
 def _run_submitted_function(staging_folder_name: str) -> None:
     """Runs the submitted function inside the job. Exits with status 1 if a Hydra task has failed."""
-    folder, environment = os.environ["SUBMITIT_FOLDER"], ShoalJobEnvironment()
-    staged = (
-        utils.JobPaths.get_first_id_independent_folder(folder)
-        / staging_folder_name
-        / (environment.array_task_id or "0")
-    )
+    folder = os.environ["SUBMITIT_FOLDER"]
+    environment = ShoalJobEnvironment()
+    staging_folder = utils.JobPaths.get_first_id_independent_folder(folder) / staging_folder_name
+    staged = staging_folder / (environment.array_task_id or "0")
     _move_staged_pickle(staged, environment.paths)
+    # Remove the result of an earlier attempt.
     environment.paths.result_pickle.unlink(missing_ok=True)
     _patch_torch_helper_to_keep_gpus()
     errors = _capture_hydra_task_errors()

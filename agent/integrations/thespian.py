@@ -45,8 +45,8 @@ _SYSTEM_CAPABILITY = "shoal.system"
 _CLASS_REQUIREMENT = "shoal.class"
 # Timeout in seconds for an actor to start and to reply to its first message.
 _START_TIMEOUT_SECONDS = 60.0
-# Maximum seconds to wait until Thespian's convention (its cluster) knows an actor system that has just joined. shoal's
-# gossip often spreads that news sooner.
+# Maximum seconds to wait until Thespian's convention (its cluster) knows an actor system that has just joined. shoal
+# often learns of the new system by gossip before Thespian does.
 _SYSTEM_DISCOVERY_SECONDS = 5.0
 
 
@@ -128,8 +128,8 @@ class _ClaimHolder(Actor):
         """Publishes the child actor as a ready worker, given Thespian's status report on the child."""
         try:
             self._claim.serve(_format_actor_address(status.actorAddress))
-        # The claim has ended in the meantime, so stop the child actor.
         except ShoalError:
+            # Stop the child actor, because the claim has ended in the meantime.
             cast("Any", self).send(status.actorAddress, ActorExitRequest())
 
     def _reason_actor_cannot_run_here(self, requirements: Mapping[str, Any]) -> str:
@@ -156,6 +156,7 @@ class _WorkerLauncher(Actor):
         return capabilities.get(_SYSTEM_CAPABILITY) == requirements[_SYSTEM_CAPABILITY]
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
+        """Creates the actor that will hold the worker's claim, and forwards the request and its sender to it."""
         me: Any = self
         if not isinstance(message, ActorSystemMessage):
             claim, requirements = message
@@ -287,7 +288,8 @@ def _create_actor_and_ask(
                 raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], reply)
             if isinstance(reply, ShoalError):
                 raise reply
-            # On success, keep the actor running. Only a launcher is stopped, because its work is done.
+            # On success, keep the actor running. The exception is the short-lived launcher actor, whose only job was to
+            # create another actor.
             if cls is not _WorkerLauncher:
                 stop_actor.pop_all()
     return reply
