@@ -46,7 +46,7 @@ class AsyncSupervisor:
         return await self._loop.wait_for_result(start_in_thread(_THREAD_NAME, lambda: self._supervisor.wait(timeout)))
 
 
-class SupervisorBlock:
+class SupervisorContextManager:
     """Runs a supervisor in a `with` or `async with` block, using the embedded agent or else the agent's socket."""
 
     def __init__(self, embedded: _EmbeddedClient | None, socket_path: str, /, **arguments: Any) -> None:

@@ -49,7 +49,7 @@ def build_reserve_call_arguments(
     if avoid:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
     features = [*spec.required_features, "submit"] if is_submitted else spec.required_features
-    # `given` drops the arguments whose value is None.
+    # `build_call_arguments` drops the arguments whose value is None.
     optional_arguments = build_call_arguments(
         time_s=spec.terms.time_s,
         grace_s=spec.terms.stop_timeout_s,

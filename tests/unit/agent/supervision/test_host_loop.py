@@ -45,7 +45,7 @@ def in_both(scene):
     def test(library, played):
         async def main():
             with trio.fail_after(PATIENCE) if library is trio else contextlib.nullcontext():
-                await scene(library, played, hosted.SupervisorBlock(None, "a.sock", name="web"))
+                await scene(library, played, hosted.SupervisorContextManager(None, "a.sock", name="web"))
 
         trio.run(main) if library is trio else asyncio.run(asyncio.wait_for(main(), PATIENCE))
 
@@ -139,7 +139,7 @@ async def test_supervisor_startup_error_is_raised_from_async_with(library, playe
 
 def test_sync_with_block_uses_the_embedded_agent_but_raises_inside_its_event_loop(played):
     agent = Mock(is_in_loop=Mock(side_effect=[False, True]))
-    with (block := hosted.SupervisorBlock(agent, "")) as supervisor:
+    with (block := hosted.SupervisorContextManager(agent, "")) as supervisor:
         assert (supervisor, played.shoal, played.awaiting) == (played, agent, None)
     with pytest.raises(UsageError, match="would block the agent's event loop") as refused, block:
         pass
