@@ -129,20 +129,25 @@ def gpu_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
 def _vulkan_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
     """Returns the environment variables that keep a program from reaching any GPU but `devices` through Vulkan.
 
-    Vulkan ignores variables such as CUDA_VISIBLE_DEVICES. Its own device numbers are unusable, because they depend on
-    the loader and the display. For a single AMD or Intel GPU, the Mesa drivers can select the GPU by PCI address.
-    Otherwise Vulkan is turned off for Ollama and llama.cpp, which must then use the vendor's own runtime.
+    Vulkan ignores variables such as CUDA_VISIBLE_DEVICES, and its own device numbers are unusable, because they depend
+    on the loader and the display.
     """
     first = devices[0]
+    # Hide nothing if the program may use every GPU of the machine.
     if len(devices) >= len(first.machine_vendors) and first.parent is None:
         return {}
+    # For a single AMD or Intel GPU, let the Mesa drivers select the GPU by its PCI address.
     if len(devices) == 1 and first.group.vendor in ("amd", "intel") and first.address and first.parent is None:
         return {"DRI_PRIME": f"pci-{first.address.replace(':', '_').replace('.', '_')}!"}
+    # Otherwise turn Vulkan off for Ollama and llama.cpp, which must then use the vendor's own runtime.
     return _NO_VULKAN
 
 
 def cuda_device_indexes(devices: Sequence[GpuDevice]) -> list[int] | None:
-    """Returns CUDA's index for each device, with CUDA sorting by PCI address; None unless every index is known."""
+    """Returns the CUDA index of each device, or None if there is no device or any index is unknown.
+
+    The indexes are those that CUDA uses when it sorts the GPUs by PCI address.
+    """
     numbers = [device.cuda_number for device in devices if device.cuda_number is not None]
     return numbers if numbers and len(numbers) == len(devices) else None
 

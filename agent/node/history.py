@@ -31,8 +31,8 @@ from .state.threads import write_in_thread
 log: Log = Log("shoal.agent")
 
 _HISTORY_FILE = "history"
-# The seconds for which new runs and failures are batched before they are saved and gossiped. The first one after a
-# quiet period is gossiped at once.
+# The seconds for which new runs and failures of workloads are batched before they are saved and gossiped. The first run
+# or failure after a quiet period is gossiped at once.
 PUBLISH_SECONDS = 2.0
 # The seconds for which the merged run history of all nodes is cached, because a merge reads every node's history. Runs
 # and failures that are recorded on this node are added to the cache at once.

@@ -77,8 +77,8 @@ _ROW = row_of(ROW_FIELDS, required=len(FIELDS))
 class RuntimesPayload:
     """The gossiped list of the workers and other runtimes on one node, grouped by state.
 
-    `runtimes` has those that are ready. `avoiding` has the reports of proxies about workers that they send no requests
-    to.
+    `runtimes` lists the runtimes that are ready to serve. `avoiding` holds reports in which this node's proxies name
+    the workers that they send no requests to.
     """
 
     runtimes: tuple[Runtime, ...] = ()

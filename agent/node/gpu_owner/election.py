@@ -31,14 +31,16 @@ class GpuContender(NamedTuple):
 def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
     """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it.
 
-    An agent is either a system agent or embedded in a program. Contenders sort by priority: the smallest wins.
+    A system agent runs as its own process, and an embedded agent runs inside a user's program. In comparisons between
+    agents, the smaller agent has the higher priority.
     """
     # Never give up a GPU that this agent is using.
     if me.is_in_use:
         return None
     owners = [other for other in others if other.owns]
 
-    # A system agent yields only to an embedded owner. If several system agents share a GPU, the operator has chosen so.
+    # A system agent yields only to an embedded agent that owns the GPU. System agents do not yield to each other,
+    # because running several on one machine is the operator's choice.
     if not me.is_embedded:
         return min((other for other in owners if other.is_embedded), default=None)
 

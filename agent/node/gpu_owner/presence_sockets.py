@@ -69,8 +69,8 @@ class PresenceSockets:
     def list_other_agents(self) -> list[PresenceAnnouncement] | None:
         """Returns what the other agents on this machine announce in the names of their Unix sockets.
 
-        Returns None if /proc/net/unix is unreadable, or is unreliable because it lists none of this agent's own
-        sockets.
+        Returns None if /proc/net/unix is unreadable. Also returns None if that file lists none of this agent's own
+        sockets, because the list is then unreliable.
         """
         try:
             names = _SOCKET_NAME_PATTERN.findall(Path("/proc/net/unix").read_bytes())

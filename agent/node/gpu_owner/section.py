@@ -81,7 +81,8 @@ def decode_node_record_fields(data: bytes) -> dict[str, Any]:
         payload = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
     except PayloadError:
         return {}
-    # `job_user` is the only user whose jobs may run on the node. None admits every user, and "" admits nobody.
+    # Limit whose jobs may run on the node: None admits every user, a name admits that user and root, and "" admits
+    # nobody.
     is_embedded_without_socket = payload.is_embedded and not payload.socket
     job_user = "" if is_embedded_without_socket else (payload.sole_user or None)
     return {

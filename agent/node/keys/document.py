@@ -3,9 +3,9 @@
 A **key report** lists the ids of the keys that one node has, starting with the key that the node encrypts with. Every
 node that has keys publishes a report.
 
-A **key document** lists the keys that all nodes should have. It is created when an operator changes the keys at run
-time, and one node attaches it to its report. The document with the later epoch (version number) wins. If the epochs are
-equal, the greater digest wins.
+A **key document**, which comments also call the cluster's *key list*, names the keys that all nodes should have. It is
+created when an operator changes the keys at run time, and one node attaches it to its report. The document with the
+later epoch (version number) wins. If the epochs are equal, the greater digest wins.
 
 Only the package `keys` uses this module.
 """
@@ -98,8 +98,8 @@ class KeyDocument:
         Removed keys are left out, and so are listed keys that the node neither has nor receives with the document. If
         no key remains, `current_ring` is returned.
         """
-        # Let this node's keys override keys sent in the document. An attacker can find another key with the same 32-bit
-        # id.
+        # Prefer this node's keys to keys with the same id in the document, because an attacker can find a second key
+        # with the same 32-bit id.
         keys_by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *local_keys)}
         listed_ids = [id_ for id_ in self.ids if id_ in keys_by_id and id_ not in removed_ids]
         local_ids = [id_ for id_ in map(key_id, local_keys) if id_ not in removed_ids]

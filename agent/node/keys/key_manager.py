@@ -208,7 +208,7 @@ class KeyManager:
             await self.changes.execute(partial(self.plan_document_adoption, member_id))
 
     def plan_document_adoption(self, member_id: bytes) -> PlannedChange[None]:
-        """Checks the key list that a member has gossiped, and plans to adopt it if it is accepted.
+        """Checks the key list (document) that a member has gossiped, and plans to adopt the list if it is accepted.
 
         If the list is refused, the planned change only logs the refusal, once per list.
         """
@@ -227,7 +227,10 @@ class KeyManager:
         return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
 
     def _record_refused_document(self, document: KeyDocument, member_id: bytes, verdict: KeyDocumentVerdict) -> None:
-        """Logs and remembers the refusal of a member's key list. Skips lists that are only old or already logged."""
+        """Logs and remembers that this node refused a member's key list (`document`).
+
+        Does nothing if the list was merely not newer than this node's list, or if the refusal was already logged.
+        """
         if not verdict.is_refusal:
             return
         sender_and_version = (member_id, document.order)
@@ -250,7 +253,10 @@ class KeyManager:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Refreshes this node's gossiped key report after each `schedule_key_report_refresh`."""
+        """Keeps the gossiped ids of this node's keys up to date, and rechecks refused key lists, until cancelled.
+
+        Each round waits for a call of `schedule_key_report_refresh`.
+        """
         while True:
             await self._carrier_check_requested.wait()
             self._carrier_check_requested = trio.Event()
@@ -351,7 +357,8 @@ class KeyManager:
         new_key_id = key_id(key)
 
         # Allow a local install of a removed key if this node never had that key. An attacker sees a new key's id as
-        # soon as the first node has it, and could otherwise block it by removing it on all other nodes.
+        # soon as the first node has the key, and can then gossip the key's removal. That must not keep the operator
+        # from installing the key on the other nodes.
         has_had_key = new_key_id in {*self._stored.file, *self._stored.ranks}
         if everywhere or has_had_key:
             self._refuse_if_key_was_removed(key)
@@ -465,8 +472,8 @@ class KeyManager:
         decrypts during a grace period, unless `now` is set.
         """
         is_on_this_node = old_key_id in self._desired_ring.ids
-        # Other nodes can have a key that this node lacks, for example from their key files. Such a key is removed
-        # there.
+        # Other nodes can have a key that this node lacks, for example from their key files. Remove such a key on those
+        # nodes.
         is_only_on_other_nodes = not is_on_this_node and any(
             key.id == old_key_id and not key.removed for key in self.key_distribution().keys
         )

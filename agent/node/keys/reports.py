@@ -36,7 +36,7 @@ class MemberKeyReports:
         self.absent_key_ids: Callable[[], KeyIdsByNode] = dict
         """Returns the last known key ids of each node that is no longer a member, but may come back."""
         self.not_awaited: Callable[[], list[str]] = list
-        """Returns the names or addresses of the nodes that have been down too long for a key rotation to wait."""
+        """Returns the names or addresses of the absent nodes that a key rotation does not wait for."""
         self.reinstalled_node_ids: Callable[[], Collection[str]] = tuple
         """Returns the old ids, in hex, of members that died or left and have since rejoined under a new id."""
         self.seeds: Callable[[], Collection[Address]] = tuple
@@ -63,11 +63,11 @@ class MemberKeyReports:
         except PayloadError:
             report = None
         if len(self._decoded) >= self._cache_size_limit:
-            self._drop_former_members()
+            self._drop_former_members_from_cache()
         self._decoded[member.node_id] = (version, report)
         return report
 
-    def _drop_former_members(self) -> None:
+    def _drop_former_members_from_cache(self) -> None:
         decoded = self._decoded
         self._decoded = {m.node_id: decoded[m.node_id] for m in self._members() if m.node_id in decoded}
         self._cache_size_limit = 2 * len(self._decoded) + _SPARE_CACHE_ENTRIES
@@ -158,14 +158,14 @@ class MemberKeyReports:
             if member.state.is_living:
                 living[member.node_id] = key_ids
             elif not member.is_transient and member.node_id.hex() not in reinstalled_ids:
-                # Transient and reinstalled nodes are skipped, because they never come back under the same id.
+                # Record only nodes that may come back. Transient and reinstalled nodes never return under the same id.
                 absent[member.node_id] = key_ids
         return living, absent
 
     def key_ids_by_node(self) -> Mapping[str, tuple[str, ...]]:
         """Returns the key ids that each member has gossiped, by node id in hex.
 
-        Transient nodes, which have no state directory, are left out.
+        Transient nodes, which cannot rejoin once their process has exited, are left out.
         """
         permanent_members = (member for member in self._members() if not member.is_transient)
         return {m.node_id.hex(): report.ids for m in permanent_members if (report := self.report_of(m)) is not None}

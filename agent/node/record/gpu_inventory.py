@@ -85,7 +85,8 @@ class _KnownGpu:
         earlier_values = {
             name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None
         }
-        # Keep `is_allowed`, because the numbers in CUDA_VISIBLE_DEVICES refer to the GPUs that had those numbers first.
+        # Keep whether CUDA_VISIBLE_DEVICES allows this GPU, because the numbers in that variable refer to the GPUs that
+        # had those numbers at the first scan.
         gpu = attrs.evolve(gpu, **earlier_values, is_allowed=self.gpu.is_allowed)
         if skip_probation:
             gpu = attrs.evolve(gpu, links=None)
@@ -130,12 +131,8 @@ class _KnownGpu:
         links = gpu.links if measured.links is None else measured.links
         # Mark the CUDA index as unknown if the measurement disagrees. Only a full scan of the PCI bus can restore it.
         cuda_number = gpu.cuda_number if gpu.cuda_number == measured.cuda_number else None
-        if (free_mb, measured.condition, links, cuda_number) == (
-            gpu.free_mb,
-            gpu.condition,
-            gpu.links,
-            gpu.cuda_number,
-        ):
+        old_values = (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number)
+        if (free_mb, measured.condition, links, cuda_number) == old_values:
             return self
         gpu = attrs.evolve(gpu, free_mb=free_mb, condition=measured.condition, links=links, cuda_number=cuda_number)
         return attrs.evolve(self, gpu=gpu)
@@ -143,8 +140,8 @@ class _KnownGpu:
     def without_exited_processes(self, is_running: Callable[[int], bool]) -> _KnownGpu:
         gpu = self.gpu
         processes = gpu.condition.processes
-        # Keep processes with an unknown uid. The agent never could see them, for example because they run in another
-        # container, so their absence proves nothing.
+        # Keep the processes with an unknown uid. They were never visible to the agent, for example because they run in
+        # another container, so the agent cannot tell whether they have exited.
         remaining = tuple(process for process in processes if process.uid is None or is_running(process.pid))
         if remaining == processes or gpu.free_mb is None:
             return self
@@ -280,7 +277,8 @@ class GpuInventory:
     def with_measurements(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
         """Returns a copy with newly measured free memory and health. `gpus` is keyed by GPU identity."""
         entries = (
-            entry.with_measurement(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries
+            entry.with_measurement(measured) if (measured := gpus.get(entry.gpu.identity)) else entry
+            for entry in self._entries
         )
         return GpuInventory(tuple(entries), self.look, self.labels)
 
@@ -315,7 +313,7 @@ def _describe_driver_fault(scan: GpuLook, vendor: str, number: int) -> str:
 
 def _describe_gpu_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault message for a GPU that is missing although its driver reports no error."""
-    # Report no fault for a GPU that was already withdrawn without one, as happens after `shoal reload`.
+    # Report no fault for a GPU that was already taken out of service without a fault, as after `shoal reload`.
     if not entry.is_listed and not entry.loss:
         return ""
     if entry.gpu.vendor == "nvidia" and entry.gpu.number in scan.empty_mig_cards:

@@ -46,8 +46,8 @@ log: Log = Log("shoal.detect")
 HOOK_TIMEOUT_SECONDS = 1.0
 # Seconds between two measurements of free disk space.
 DISK_SECONDS = 30.0
-# Seconds between two checks of the machine's CPUs and memory, so that the cluster learns of a resized machine within 30
-# s.
+# Seconds between two checks of the machine's CPUs and memory. The cluster should learn of a resized machine within 30
+# seconds.
 RESIZE_CHECK_SECONDS = 20.0
 
 
@@ -131,8 +131,8 @@ class NodeRecordManager:
     async def measure_gpus(self) -> None:
         """Refreshes the memory use and health of the GPUs. Concurrent callers share one measurement.
 
-        If the driver does not respond in time, the previous values stay, minus the memory of processes that have exited
-        since.
+        If the driver does not respond in time, the previous values stay. Only the memory of exited processes is then
+        marked as free.
         """
         if not await self._gpu_poller.wait_for_measurement():
             inventory = self._layers.inventory.without_exited_processes(lambda pid: Path(f"/proc/{pid}").exists())
@@ -140,7 +140,10 @@ class NodeRecordManager:
 
     @property
     def has_recent_gpu_measurement(self) -> bool:
-        """True if the GPU memory values are recent. False if `measure_gpus` timed out and the driver is still busy."""
+        """True if the GPUs were measured within the last moments, or if no GPU can be measured.
+
+        After a call of `measure_gpus`, False means that the call timed out and the GPU driver is still busy.
+        """
         return self._gpu_poller.has_recent_measurement
 
     @property

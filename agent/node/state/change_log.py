@@ -82,8 +82,8 @@ def parse_changes(content: bytes, token: str) -> LoggedChanges:
         if checksum != _checksum(text):
             return LoggedChanges(values[1:], f"line {len(values) + 1} is invalid")
         values.append(json.loads(text))
-        # Ignore a log that belongs to an older version of the state file. The agent exited before it could replace that
-        # log.
+        # Ignore a log that belongs to an older version of the state file. Such a log remains if the agent exited before
+        # it could start a new log.
         if values[0] != token:
             return LoggedChanges([])
     return LoggedChanges(values[1:])

@@ -204,8 +204,8 @@ class StateDirectory:
     def save(self, name: str, value: Any, is_synced: bool = True) -> None:  # noqa: FBT001, FBT002 - called through a thread
         """Atomically writes a value to the state file `name`, which only the agent's user can access.
 
-        After a crash, the file holds either the old or the new value. If `is_synced` is False, fsync is skipped, so the
-        new value may not survive a power failure.
+        On return, the value is on disk. After a crash, the file holds either the old or the new value. If `is_synced`
+        is False, fsync is skipped, so the new value survives a crash of the agent, but may not survive a power failure.
 
         Raises:
             StateUnusable: the write failed.
@@ -223,8 +223,8 @@ class StateDirectory:
             except OSError as error:
                 raise self._record_write_failure(name, error.strerror or str(error), error.errno) from error
 
-            # Count the success. Earlier errors of this file and of the lock file are obsolete now, and so is a queued
-            # retry.
+            # Count the success, and forget any queued retry of this file and any earlier error of this file or the lock
+            # file.
             self.write_counts[True] += 1
             self.write_errors.pop(name, None)
             self.write_errors.pop("lock", None)
@@ -339,7 +339,8 @@ class StateDirectory:
         earlier_errors = self.write_errors.copy()
         if not earlier_errors or self._queued_writes:
             return
-        if self.try_test_write():
+        test_write_error = self.try_test_write()
+        if test_write_error:
             return
         for name in earlier_errors:
             with self._file_lock(name):

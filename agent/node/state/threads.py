@@ -14,7 +14,7 @@ async def write_in_thread(write: Callable[..., Result], *args: object) -> Result
     A cancellation can keep the write from starting. Once the write has started, this function waits for it to finish.
     """
     # Bypass trio's default thread limiter. A program that embeds the agent may occupy all its slots with threads that
-    # wait for this very write. The number of threads stays bounded, because callers write each file only once at a
+    # wait for this very write. The number of threads stays bounded, because callers run at most one write per file at a
     # time.
     limiter = trio.CapacityLimiter(1)
     try:
