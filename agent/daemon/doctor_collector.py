@@ -122,7 +122,10 @@ async def _check_gpu_drivers(parts: AgentParts, facts: dict[str, Any]) -> None:
 
 def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
     """Returns the facts for `shoal doctor` that the agent already has, without contacting other nodes."""
-    gossip, node, state, keys = config.gossip, parts.node, parts.state, parts.keys
+    gossip = config.gossip
+    node = parts.node
+    state = parts.state
+    keys = parts.keys
     bound = gossip.bind if parts.address_watcher.no_address_reason else parts.driver.bound_address
     return DoctorFacts(
         peer_clock_offsets=_clock_offsets_by_peer_name(parts),
@@ -196,7 +199,7 @@ def _describe_refused_key_updates(parts: AgentParts) -> tuple[str, ...]:
 
 
 def _describe_missing_peers(parts: AgentParts) -> tuple[str, ...]:
-    """Returns "NAME at ADDRESS" for each former member that is absent, but is still expected to return."""
+    """Returns "NAME at ADDRESS" for each node that vanished without leaving the cluster, and is expected back."""
     if parts.peers is None:
         return ()
     return tuple(
@@ -205,7 +208,10 @@ def _describe_missing_peers(parts: AgentParts) -> tuple[str, ...]:
 
 
 def _list_missing_peer_addresses(parts: AgentParts) -> list[Address]:
-    """Returns the addresses of former members that are expected to return, unless a member has the address now."""
+    """Returns the addresses of the peers from before this agent's restart that are absent, but expected back.
+
+    An address is skipped if a current member has it.
+    """
     missed = () if parts.peers is None else {peer.address for peer in parts.peers.missing_peers()}
     return [address for address in parts.node.missing_addresses() if address_text(address) in missed]
 

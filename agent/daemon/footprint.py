@@ -81,13 +81,13 @@ def limit_malloc_to_one_arena() -> None:
 
 
 def _call_libc_if_available(function_name: str, *arguments: int) -> None:
-    """Calls a function of glibc. Does nothing with a C library that lacks it."""
+    """Calls a glibc function, or does nothing if this system's C library lacks the function."""
     if function := getattr(ctypes.CDLL(None), function_name, None):
         function(*arguments)
 
 
 def release_startup_memory() -> None:
-    """Frees memory that only the start needed, and excludes the loaded modules from garbage collection."""
+    """Frees memory that the agent needed only for its startup, and excludes loaded modules from garbage collection."""
     # Drop the cached listings of module directories. A later import lists its directory again.
     sys.path_importer_cache.clear()
     gc.collect()

@@ -52,7 +52,7 @@ class JournalClient:
     def __init__(self, path: str) -> None:
         self._path = path
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        # A slow journal must not block the event loop.
+        # Never wait for a slow journal, because that would block the event loop.
         self._socket.setblocking(False)
 
     def send(self, message: str, level: str, fields: Mapping[str, object]) -> bool:

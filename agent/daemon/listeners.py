@@ -34,25 +34,19 @@ class ApiListeners:
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
     def create_servers(self, api: Api, config: Config) -> tuple[Server, ...]:
-        """Returns a server for each listening socket. All the servers share the limits of the first server."""
+        """Returns a server for each listening socket. The servers share one set of limits on their clients."""
         servers: list[Server] = []
         if self.local is not None:
             servers.append(Server(api, self.local, config.api.group_calls))
-        for listener, calls in ((self.http, config.api.group_calls), (self.loopback, ())):
+        for listener, group_calls in ((self.http, config.api.group_calls), (self.loopback, ())):
             if listener is not None:
                 protocol = build_http_api_protocol(api, loopback=listener is self.loopback)
-                servers.append(
-                    Server(api, listener, calls, protocol=protocol, share_limits_with=servers[0] if servers else None)
-                )
+                first_server = servers[0] if servers else None
+                servers.append(Server(api, listener, group_calls, protocol=protocol, share_limits_with=first_server))
         if self.metrics is not None:
-            servers.append(
-                Server(
-                    api,
-                    self.metrics,
-                    protocol=build_monitoring_protocol(api),
-                    share_limits_with=servers[0] if servers else None,
-                )
-            )
+            protocol = build_monitoring_protocol(api)
+            first_server = servers[0] if servers else None
+            servers.append(Server(api, self.metrics, protocol=protocol, share_limits_with=first_server))
         return tuple(servers)
 
 

@@ -1,7 +1,7 @@
 """Configures the agent's logging: events go to the systemd journal, or to stderr as text or JSON.
 
-Only an agent with its own process calls `configure_logging`. An embedded agent uses the logging of its host program. If
-the host program has not configured structlog, the embedded agent follows its own log settings.
+Only an agent with its own process calls `configure_logging`. An agent inside a host program's process uses that
+program's logging. If the program has not configured structlog, the agent follows its own log settings.
 """
 
 from __future__ import annotations

@@ -91,11 +91,9 @@ def _packet_drop_reason_for_counter(counter_name: str) -> str:
     if counter_name.startswith(_MALFORMED_PREFIX):
         # Use one reason for all malformed packets, regardless of which part of the packet was invalid.
         return "malformed"
-    return (
-        counter_name[len(_REFUSED_PREFIX) :]
-        if counter_name.startswith(_REFUSED_PREFIX)
-        else _DROP_REASON_BY_COUNTER.get(counter_name, "")
-    )
+    if counter_name.startswith(_REFUSED_PREFIX):
+        return counter_name.removeprefix(_REFUSED_PREFIX)
+    return _DROP_REASON_BY_COUNTER.get(counter_name, "")
 
 
 def _read_dropped_packets(parts: AgentParts) -> Iterator[MetricSample]:
