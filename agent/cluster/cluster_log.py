@@ -70,10 +70,10 @@ class RateLimitedLog:
     def log_suppressed_counts(self) -> None:
         """Logs how many lines were suppressed in each rate-limit window that has ended."""
         now = self._clock()
-        for event, (window_start, _, omitted) in list(self._windows.items()):
+        for event, (window_start, _, suppressed) in list(self._windows.items()):
             if now - window_start >= WINDOW_SECONDS:
                 del self._windows[event]
-                self._log_suppressed_count(event, omitted)
+                self._log_suppressed_count(event, suppressed)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -107,23 +107,22 @@ class ClusterLog:
     ) -> None:
         """Logs a change of a node's membership state or address.
 
-        `accusers` are the names of the nodes that suspect this node because their probes failed.
+        `accusers` are the names of the nodes that suspect the changed node because their probes failed.
         """
         # Skip the suspicions and refutations of an unreachable node, because they recur every second. The event
         # `node.unreachable` is logged instead.
         if record.unreachable and kind in (ChangeKind.SUSPECTED, ChangeKind.REFUTED):
             return
-        old_address_field = (
-            {} if previous_record is None or previous_record.addr == record.addr else {"before": previous_record.addr}
-        )
+        old_address_field: dict[str, str] = {}
+        if previous_record is not None and previous_record.addr != record.addr:
+            old_address_field["before"] = previous_record.addr
         match kind:
             case ChangeKind.JOINED:
                 self._log.info("node.joined", **_node_log_fields(record), state=str(record.state))
             case ChangeKind.SUSPECTED:
                 accuser_names = ", ".join(islice(accusers, _MAX_ACCUSERS_SHOWN))
-                self._log.info(
-                    "node.suspected", **_node_log_fields(record), **({"by": accuser_names} if accuser_names else {})
-                )
+                accusers_field = {"by": accuser_names} if accuser_names else {}
+                self._log.info("node.suspected", **_node_log_fields(record), **accusers_field)
             case ChangeKind.REFUTED:
                 self._log.info("node.refuted", **_node_log_fields(record), incarnation=record.incarnation)
             case ChangeKind.FAILED:
@@ -175,8 +174,8 @@ class ClusterLog:
         `label_sources` says who set each operator-defined label, including labels that have just been removed.
         """
         changed_keys = changed_label_keys(previous, record)
-        # Compare a new or restarted node with an empty record. Its scheduling state and reachability are unknown until
-        # it publishes them again, and that must not be logged as a change.
+        # Compare a new or restarted node with an empty record. A restart makes the node's scheduling state and
+        # reachability unknown for a while, and this reset must not be logged as a change.
         if previous is None or previous.generation != record.generation:
             previous = NodeRecord(node_id="")
 

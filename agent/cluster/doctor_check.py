@@ -26,8 +26,8 @@ _ProblemFinder = Callable[[DoctorFacts], Problems]
 def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple[str, OkText | None, _ProblemFinder]]:
     """Returns a decorator that turns a generator of findings into a named check of `shoal doctor`.
 
-    If the generator yields nothing, `ok_text` is called to produce the success message. If `ok_text` is None, the
-    report omits the check in that case.
+    If the generator yields nothing, `ok_text` is called to produce the success message. If there is no finding and
+    `ok_text` is None, the report omits the check.
     """
     return lambda find_problems: (name, ok_text, find_problems)
 

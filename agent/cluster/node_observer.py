@@ -47,6 +47,10 @@ class NodeObserver:
         self._state = state
 
     def on_member_change(self, change: Changed, member: Member | None) -> None:
+        """Passes a member's change to the roster, the listeners and the key manager.
+
+        New load measurements go only to the roster.
+        """
         self._roster.on_member_change(change, member)
         if change.what is ChangeKind.VITALS:
             return

@@ -41,7 +41,7 @@ class PeerRow:
     since: int = 0
     """The Unix time at which the machine died, left or disappeared."""
     wait_s: int = ABSENCE_WAIT_SECONDS
-    """Seconds, counted from the start of its absence, for which the machine is expected back; 0 once they are over."""
+    """For how many seconds after its disappearance the machine is expected back; 0 once that wait has ended."""
     is_member: bool = False
     """True while gossip lists the machine as a member, even as one that has died or left."""
     met_at: str = ""

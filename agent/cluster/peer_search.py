@@ -83,8 +83,9 @@ class AbsentPeerSearch:
                     if row.address != own_address and row.address not in alive_addresses:
                         self._ping_with_each_cluster_key(row, address)
 
-            # While no peer is alive, also try host names, in rounds 1, 2, 4, 8 and so on. A host name is needed only if
-            # both machines have moved, so try only the peers that know this agent by an old address (`met_at`).
+            # While no peer is alive, also ping by host name, in rounds 1, 2, 4, 8 and so on. Host names are needed only
+            # if both machines have changed their addresses. So try only the peers that know this agent by an old
+            # address (`met_at`).
             rounds_alone = 0 if alive_addresses else rounds_alone + 1
             is_power_of_two = rounds_alone.bit_count() == 1
             if is_power_of_two:

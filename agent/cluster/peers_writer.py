@@ -26,8 +26,7 @@ class PeersFileWriter:
         self.stored_content: list[object] = load_peers_file(state)
         """The content of `peers.json` as last read from or written to disk."""
         self.desired_content: list[object] = self.stored_content
-        """The content that `peers.json` should have. Never modify the list in place, because another thread reads it.
-        """
+        """The content that `peers.json` should have. Replace the list but never modify it: another thread reads it."""
 
     def plan_write(self) -> PlannedChange[None]:
         """Returns a change that writes the desired content to `peers.json` when a `ChangeQueue` executes it.

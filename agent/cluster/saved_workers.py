@@ -42,18 +42,21 @@ class SavedWorkers:
 
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
         """Returns the workers in the cluster view, plus the saved workers of nodes not yet heard from."""
-        saved_nodes = [record for node_id, record in self._nodes.items() if not self._has_gossiped_runtimes(node_id)]
+        saved_nodes = [
+            record for node_id, record in self._nodes.items() if not self._has_node_gossiped_its_workers(node_id)
+        ]
+        # Discard the saved nodes for good once they contribute no more workers.
         if not build_worker_listing(saved_nodes, None, now).workers:
             self._nodes = {}
             return list_workers(view, name, now)
         return build_worker_listing((*view, *saved_nodes), name, now)
 
-    def _has_gossiped_runtimes(self, node_id: bytes) -> bool:
+    def _has_node_gossiped_its_workers(self, node_id: bytes) -> bool:
         member = self._member(node_id)
         return member is not None and SectionKind.RUNTIMES in member.sections
 
     def save(self, view: View, now: float) -> None:
-        """Writes the workers of other nodes to the state directory. A failed write is ignored."""
+        """Writes the workers of up to `_MAX_NODES` other nodes to the state directory. A failed write is ignored."""
         if self._state is None:
             return
         node_ids = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
@@ -64,18 +67,16 @@ class SavedWorkers:
         # Write an empty list only to replace an existing file.
         if rows or self._state.has_file_or_change_log(_FILE):
             with contextlib.suppress(StateUnusable):
-                file_content = {"boot": self._clock.boot, "at": self._wall_time(), "nodes": rows}
+                file_content = {"boot": self._clock.boot, "at": self._current_wall_clock_time(), "nodes": rows}
                 self._state.save(_FILE, file_content, is_synced=False)
 
-    def _wall_time(self) -> float:
+    def _current_wall_clock_time(self) -> float:
         return self._clock.unix() + self._clock.wall_step
 
     def _parse_saved_nodes(self, file_content: Any) -> dict[bytes, NodeRecord]:
         """Returns the nodes in the saved file by node id, or {} if the file is too old or predates a reboot."""
-        if (
-            file_content["boot"] != self._clock.boot
-            or abs(self._wall_time() - file_content["at"]) > _MAX_FILE_AGE_SECONDS
-        ):
+        has_rebooted = file_content["boot"] != self._clock.boot
+        if has_rebooted or abs(self._current_wall_clock_time() - file_content["at"]) > _MAX_FILE_AGE_SECONDS:
             return {}
         return {
             bytes.fromhex(node_id): NodeRecord(

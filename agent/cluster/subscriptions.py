@@ -89,6 +89,7 @@ def changed_label_keys(before: NodeRecord | None, after: NodeRecord) -> tuple[st
     if before.capabilities is after.capabilities:
         return ()
     old, new = before.capabilities.labels, after.capabilities.labels
+    # Compare the types too, because Python treats values such as 1 and True as equal.
     keys = (key for key in {**old, **new} if (type(old.get(key)), old.get(key)) != (type(new.get(key)), new.get(key)))
     return tuple(sorted(keys))
 
@@ -101,9 +102,9 @@ def changed_runtime_names(before: NodeRecord | None, after: NodeRecord) -> tuple
 
 
 def changed_service_names(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
-    """Returns the names of the services whose entries differ between two records of a node.
+    """Returns the names of the services for which a node has published, changed or withdrawn an entry.
 
-    The entries are the node's workers and supervisors, and the workers that the node's proxies currently avoid.
+    An entry is a worker, a supervisor, or a proxy's status report, such as demand for a service or a failing worker.
     """
     old_lists = ((),) * 4 if before is None else (before.runtimes, before.starting, before.supervisors, before.avoiding)
     new_lists = (after.runtimes, after.starting, after.supervisors, after.avoiding)
@@ -149,9 +150,9 @@ class Subscription:
 
         Returns the kind of the first message to send to the client:
 
-        - "snapshot" if no resume `token` was given.
-        - "resumed" if the events since `token` have been queued, followed by the events in `vitals`.
-        - "resync" if some events since `token` are no longer available.
+        - "snapshot" if `resume_token` is empty.
+        - "resumed" if the events since `resume_token` have been queued, followed by the events in `vitals`.
+        - "resync" if some events since `resume_token` are no longer available.
 
         Pass the current load measurements of all nodes as `vitals`, because past measurements are not kept.
         """

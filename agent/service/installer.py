@@ -42,11 +42,11 @@ _COMMANDS_AFTER_INSTALL = (
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
     _RELOAD,
 )
-# The installer starts this target itself, because after an upgrade shoal-shutdown.service may be active without having
-# started the target.
+# The installer runs this command itself. After an upgrade, shoal-shutdown.service may be active without having started
+# shoal-stay-up.target.
 _START_STAY_UP_TARGET = ("systemctl", "start", "--job-mode=ignore-dependencies", STAY_UP_TARGET)
-# The installer starts the shutdown unit itself. An agent that was started without that unit would otherwise start it
-# only at the agent's next restart.
+# The installer runs this command itself. An agent that was started before shoal-shutdown.service was available would
+# otherwise start that unit only when the agent restarts.
 _START_SHUTDOWN_UNIT = ("systemctl", "start", "--no-block", SHUTDOWN_UNIT)
 # Adds the user `shoal` to the group `kvm`. A node gets the label `kvm` only if its agent can open /dev/kvm, which most
 # systems allow only to that group. This is not a line in shoal.sysusers, because such a line would create the group
@@ -80,7 +80,7 @@ class Installer:
 
     @_suggest_sudo_on_permission_error()
     def was_installed_agent_only(self) -> bool:
-        """Returns True if the last installation used --agent-only, even if it was of a package that is now removed."""
+        """Returns True if the last installation used --agent-only, even if its package has since been removed."""
         unit = _read_if_exists(self._root / LOCAL_PATHS.units / "shoal.service") or b""
         return AGENT_ONLY_LINE.encode() in unit or all(map(_is_link_to_dev_null, self._job_shutdown_paths))
 
@@ -149,6 +149,7 @@ class Installer:
 
     @_suggest_sudo_on_permission_error()
     def unmask_job_shutdown_files(self) -> None:
+        """Enables the packaged systemd units and drop-ins that let jobs save their state at a shutdown, if masked."""
         if not (self._root / PACKAGE_PATHS.units / SHUTDOWN_UNIT).exists():
             raise Refused("this package has no files for jobs", hint="install one that was built without --agent-only")
         if masks := list(filter(_is_link_to_dev_null, self._job_shutdown_paths)):

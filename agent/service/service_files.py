@@ -38,7 +38,7 @@ AGENT_ONLY_LINE = "# Installed with --agent-only. Later installations keep that,
 
 @attrs.frozen
 class InstallPaths:
-    """The directories into which a package, or a manual installation, puts its files. Paths are relative to `/`."""
+    """The directories into which a package or a manual installation puts its files, relative to the root directory."""
 
     units: str
     user_units: str
