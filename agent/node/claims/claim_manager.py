@@ -55,7 +55,7 @@ _MAX_CHECK_INTERVAL_SECONDS = 5.0
 # a client is retrying the release of a claim that has already ended.
 _MAX_STORED_ENDED_IDS = 32
 # Seconds between two checks of whether a job still has live processes, once the job's claim is no longer being renewed.
-# The claim is kept for as long as any process of the job is alive.
+# While any process of the job is alive, the claim is kept, up to its time limit.
 _SURVIVING_JOB_CHECK_SECONDS = 0.5
 
 
@@ -120,7 +120,7 @@ class ClaimManager:
         """
         self._clock = clock
         self._machine = machine
-        self._store = ClaimStore(state, clock, self._state_to_store)
+        self._store = ClaimStore(state, clock, self._collect_state_to_store)
         stored = self._store.load()
         self.ledger: ClaimLedger = stored.ledger
         self.accounting: ResourceAccounting = ResourceAccounting(
@@ -128,8 +128,8 @@ class ClaimManager:
         )
         self.wait_queue: WaitQueue = WaitQueue(self.ledger, self.accounting, by_name=by_name)
         self._permanent_workers = PermanentWorkersFile(state, clock)
-        # After a reboot, keep resources free for the workers that were running before the reboot. Skip this if any
-        # claims were loaded from disk: claims do not survive a reboot, so only the agent has restarted.
+        # After a reboot, keep resources free for the workers that were running before the reboot. Claims do not survive
+        # a reboot, so if any claims were loaded from disk, only the agent has restarted and nothing needs to be kept.
         if not len(self.ledger):
             self.wait_queue.services.keep_resources_after_reboot(self._permanent_workers.before_reboot, clock.unix())
 
@@ -147,7 +147,7 @@ class ClaimManager:
         """The resources that other agents on this machine have granted or reserved."""
 
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
-        """A callback that fetches what the other agents on this machine have granted, if there are other agents."""
+        """A callback that fetches the grants of other agents on this machine. It is set once such an agent is found."""
         self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
         self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
         self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
@@ -220,7 +220,7 @@ class ClaimManager:
         for claim in claims:
             self._attempts.record_claim_reuse(claim, first_request.attempt)
         self._update_usage(self.accounting.measurement, self.now())
-        await self._store_or_roll_back(claims, existing_claims)
+        await self._store_claims_or_roll_back(claims, existing_claims)
 
         # Start over if one of the existing claims has ended during the write to disk.
         if any(existing is not None and not self.ledger.is_active(existing) for existing in existing_claims):
@@ -270,7 +270,7 @@ class ClaimManager:
             # towards its user's fair share. Other renewals change neither the usage nor the wait queue.
             if any(old.is_held for old in old_claims):
                 self.refresh()
-            await self._store_or_roll_back(renewed_claims, old_claims)
+            await self._store_claims_or_roll_back(renewed_claims, old_claims)
         return results
 
     def adopt(self, claim_id: str, secret: str, uid: int) -> None:
@@ -506,7 +506,8 @@ class ClaimManager:
 
         while (claim := ledger.first_due_claim(now)) is not None:
             if claim.ends_at > now:
-                # Ask the claim's work to stop: the time limit is reached, but the grace period is still to come.
+                # Ask the claim's work to stop, because its time limit is reached. The claim itself lasts until the end
+                # of the grace period.
                 self._announce_claim_stopping(ledger.mark_time_limit_reached(claim))
                 continue
             # If the lease has run out but a job is still running under the claim, extend the lease instead of ending
@@ -518,8 +519,8 @@ class ClaimManager:
             log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
             self._record_and_announce_lost_claim(claim, "expired")
 
-        # Check only the GPUs that are keyed by their id, which is a string. Claims made by shoal 0.1 have only a GPU
-        # index.
+        # End the claims whose GPU has disappeared. Skip the claims made by shoal 0.1, which store a GPU's index instead
+        # of its id (a string).
         lost_gpus = [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]
         for gpu in lost_gpus:
             for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
@@ -568,7 +569,7 @@ class ClaimManager:
         self.on_replacements_needed(reason_by_claim_id)
 
     def _update_queue_and_notify_waiters(self, now: float, requesting_ticket_key: TicketKey | None = None) -> None:
-        """Updates the wait queue, and notifies the waiting nodes that must react, for example by claiming resources."""
+        """Updates the wait queue, and notifies the waiting nodes that may claim now or are newly blocked."""
         for holder, _, ticket in self.wait_queue.update(now, requesting_ticket_key):
             self.notify_requesting_node(holder, ticket)
 
@@ -619,7 +620,7 @@ class ClaimManager:
         """Returns the current Unix time, from the clock that is used for claims and the wait queue."""
         return self._clock.unix()
 
-    def _state_to_store(self) -> StoredClaims:
+    def _collect_state_to_store(self) -> StoredClaims:
         return StoredClaims(
             self.ledger,
             self.accounting.unclaimed_use_mb,
@@ -627,8 +628,8 @@ class ClaimManager:
             self.paused_until,
         )
 
-    async def _store_or_roll_back(self, claims: Sequence[Claim], old_claims: Sequence[Claim | None]) -> None:
-        """Writes claims to disk. If that raises or is cancelled, restores each claim's last confirmed version.
+    async def _store_claims_or_roll_back(self, claims: Sequence[Claim], old_claims: Sequence[Claim | None]) -> None:
+        """Writes claims to disk. If the write raises or is cancelled, restores each claim's last confirmed version.
 
         `old_claims` holds the previous version of each claim, or None for a new claim.
 
@@ -667,7 +668,10 @@ class ClaimManager:
                 self._finish_pending_write(claim, pending_write)
 
     def _finish_pending_write(self, claim: Claim, pending_write: _PendingWrite) -> None:
-        """Records that one task has finished writing `claim`. The last such task rolls back unconfirmed changes."""
+        """Records that one task has finished writing `claim` to disk.
+
+        When the last writing task finishes, any change to the claim that was not confirmed to a caller is rolled back.
+        """
         pending_write.writer_count -= 1
         if pending_write.writer_count:
             return

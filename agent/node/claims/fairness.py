@@ -33,11 +33,9 @@ def fair_share_user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> 
     of the requesting node, `node_id`. `by_name` is set only if the cluster has a secret key, because user names from
     other nodes cannot be trusted without a key.
     """
-    return (
-        name.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
-        if by_name and name
-        else f"{uid}@{node_id[:_NODE_ID_DIGITS]}"
-    )
+    if by_name and name:
+        return name.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
+    return f"{uid}@{node_id[:_NODE_ID_DIGITS]}"
 
 
 def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
@@ -88,17 +86,17 @@ class ClusterShare(NamedTuple):
 
 
 def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns how much of the dominant resource of `demand` the user holds in the whole cluster.
+    """Returns how much the user holds, in the whole cluster, of the resource that `demand` needs most.
 
-    The dominant resource is the one of which the demand needs the largest fraction of the cluster's capacity.
+    That *dominant* resource is the resource for which the demand asks the largest fraction of the cluster's capacity.
     """
     # Ignore CPUs and memory if GPUs are requested. Otherwise a user who honestly declares a job's CPUs and memory could
     # rank lower in the wait queue, and get fewer GPUs, than a user who does not.
     requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
-    # Rank a demand for nothing at all by the user's share of GPUs.
+    # Add the requested GPUs. If no resources at all are requested, treat GPUs as the dominant resource.
     if demand.gpu_count or not requested:
         requested[GPUS] = demand.gpu_milli or 1
-    capacities = {name: max(1, _cluster_capacity(view, name)) for name in requested}
+    capacities = {name: max(1, _total_cluster_capacity(view, name)) for name in requested}
     resource = max(requested, key=lambda name: requested[name] / capacities[name])
 
     # Sum what the user holds on each node, unless the sum is already cached for this view of the cluster.
@@ -119,7 +117,7 @@ def _amounts_held_on_node(node: NodeRecord, user: str) -> dict[str, int]:
     return {} if node.usage is None else dict(dict(node.usage.held).get(user, ()))
 
 
-def _cluster_capacity(view: View, resource_name: str) -> int:
+def _total_cluster_capacity(view: View, resource_name: str) -> int:
     """Returns the whole cluster's capacity for the resource named `resource_name`.
 
     This function is called often, so it uses a cache that rereads only the nodes that have changed.

@@ -67,7 +67,7 @@ class GpuMemoryAttribution:
         self._possible_fences_by_gpu: dict[str, Mapping[int, frozenset[int]]] = {}
         """The claims to which each process on a GPU may belong, as {GPU id: {pid: fencing tokens of the claims}}."""
         self._stray_mb_by_fence: dict[int, dict[int, int]] = {}
-        """The peak memory that each claim used on GPUs it does not include, as {fencing token: {GPU index: MiB}}."""
+        """The peak memory that each claim used on GPUs outside the claim, as {fencing token: {GPU index: MiB}}."""
         self._compute_detectors: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
         self.strays: dict[str, Mapping[int, str]] = {}
         """The processes that use a GPU that their claim does not include, as {GPU id: {pid: claim id}}."""
@@ -129,13 +129,13 @@ class GpuMemoryAttribution:
         # Sort the processes into those that belong to a claim on this GPU and those that do not.
         detector = self._compute_detectors[device.identity]
         strays = self.strays[device.identity] = self._record_processes_on_wrong_gpu(device, claims, node_claims)
-        # A first measurement that already has a previous estimate means that the agent has restarted.
+        # Detect a restart of the agent: this GPU has not been measured yet, but an estimate for it was loaded from
+        # disk.
         is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
+        matches = self._match_processes_to_claims(device, claims, strays, is_restart=is_restart)
         used_mb_by_claim: Counter[int] = Counter()
         unclaimed_processes: list[GpuUser] = []
-        for process, fences, is_certain in self._match_processes_to_claims(
-            device, claims, strays, is_restart=is_restart
-        ):
+        for process, fences, is_certain in matches:
             if not fences:
                 unclaimed_processes.append(process)
             elif is_certain and process.memory_mb:
@@ -174,7 +174,7 @@ class GpuMemoryAttribution:
         # Exempt the users who have a claim on this GPU that does not run a job (its `adopted_by` is None). Such a claim
         # may cover any process of its user, even a process that does not descend from the requesting process, such as a
         # Ray actor.
-        exempt_uids = {_effective_uid(claim) for claim in gpu_claims if claim.adopted_by is None}
+        exempt_uids = {_uid_of_claim_user(claim) for claim in gpu_claims if claim.adopted_by is None}
 
         claim_id_by_pid: dict[int, str] = {}
         stray_mb_by_claim: Counter[int] = Counter()
@@ -211,7 +211,7 @@ class GpuMemoryAttribution:
         """
         processes = device.condition.processes
         previous_candidates = self._possible_fences_by_gpu.get(device.identity, {})
-        uid_by_fence = {claim.fence: _effective_uid(claim) for claim in claims}
+        uid_by_fence = {claim.fence: _uid_of_claim_user(claim) for claim in claims}
         # A process belongs to a claim by ancestry if the process, or one of its ancestors, requested or renewed the
         # claim.
         by_ancestry = {process.pid: self._find_claim_fences_by_ancestry(process, claims) for process in processes}
@@ -225,7 +225,8 @@ class GpuMemoryAttribution:
                 matches.append((process, fences, len(fences) == 1))
                 continue
 
-            # Otherwise the process may belong to any claim that was on the GPU when the process appeared.
+            # A process that descends from no claim's process may belong to any claim that was on the GPU when the
+            # process appeared.
             if process.pid in stray_pids:
                 candidates = frozenset[int]()
             elif process.pid in previous_candidates:
@@ -247,7 +248,8 @@ class GpuMemoryAttribution:
                 for fence in candidates & uid_by_fence.keys()
                 if fence not in fences_with_own_process or uid_by_fence[fence] == process.uid
             )
-            # A single match is certain if the process runs as the claim's user, as root, or as an unknown user.
+            # If only one claim matches, treat the match as certain when the process runs as the claim's user, as root,
+            # or as an unknown user.
             is_certain = len(fences) == 1 and process.uid in (uid_by_fence[min(fences)], 0, None)
             matches.append((process, fences, is_certain))
         self._possible_fences_by_gpu[device.identity] = candidates_by_pid
@@ -288,7 +290,7 @@ def _estimate_unclaimed_memory(
     `used_mb_by_claim` maps a claim's fencing token to the memory of the processes that certainly belong to the claim.
     """
     used_mb = device.used_mb or 0
-    allowed_mb_by_claim = {claim.fence: _allowed_memory_mb(claim, device) for claim in claims}
+    allowed_mb_by_claim = {claim.fence: _allowed_gpu_memory_mb(claim, device) for claim in claims}
 
     # Add up three kinds of unclaimed memory: that of processes without a claim, what claims use beyond their allowance,
     # and an estimated part of the memory that belongs to no process that the driver lists.
@@ -296,12 +298,13 @@ def _estimate_unclaimed_memory(
     excess_mb = sum(max(0, mb - allowed_mb_by_claim[fence]) for fence, mb in used_mb_by_claim.items())
     unlisted_mb = max(0, used_mb - sum(process.memory_mb or 0 for process in device.condition.processes))
     total_mb = unclaimed_processes_mb + excess_mb + unclaimed_use_mb(unlisted_mb, unlisted_mb, previous_unclaimed_mb)
-    # The total is at least what exceeds all claims together, and at most the GPU's used memory.
+    # The unclaimed memory is at least the used memory minus the allowances of all claims, and at most the used memory.
     beyond_all_claims_mb = used_mb - sum(allowed_mb_by_claim.values())
     total_mb = min(used_mb, max(beyond_all_claims_mb, total_mb))
 
-    # On a GPU with a display, attribute the memory of no listed process to the desktop, up to a limit. Do not do so
-    # while an unclaimed process of unknown size is computing, because the memory may belong to that process.
+    # On a GPU with a display, assume that memory which belongs to no listed process holds the desktop, up to a limit.
+    # Make no such assumption while an unclaimed process of unknown size is computing, because the memory may belong to
+    # that process.
     is_idle_apu = device.group.unified and not _is_gpu_busy(device)
     max_desktop_mb = _MAX_IDLE_APU_DESKTOP_MB if is_idle_apu else _MAX_DESKTOP_MB
     has_unsized_process = any(process.computes and process.memory_mb is None for process in unclaimed_processes)
@@ -315,12 +318,12 @@ def _estimate_unclaimed_memory(
     return _UnclaimedMemory(total_mb, graphics_mb, desktop_mb)
 
 
-def _effective_uid(claim: Claim) -> int:
+def _uid_of_claim_user(claim: Claim) -> int:
     """Returns the uid of the user who has taken over renewing the claim, or else of the user who requested it."""
     return claim.uid if claim.adopted_by is None else claim.adopted_by
 
 
-def _allowed_memory_mb(claim: Claim, device: GpuDevice) -> int:
+def _allowed_gpu_memory_mb(claim: Claim, device: GpuDevice) -> int:
     """Returns how many MiB a claim may use on a GPU.
 
     A claim on part of a GPU may state the amount. Otherwise the amount is the claimed fraction of the GPU's memory.

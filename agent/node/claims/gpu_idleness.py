@@ -28,8 +28,7 @@ class GpuIdleTracker:
         """Returns the seconds for which a GPU has been claimed but idle; None if it is busy, free or unmeasured."""
         grant_times = [claim.granted_at or 0.0 for claim in claims if claim.holds_gpu(device)]
         idle_since = self._idle_since.get(device.identity)
-        return (
-            None
-            if idle_since is None or not grant_times
-            else round(max(0.0, now - max(idle_since, min(grant_times))), 1)
-        )
+        if idle_since is None or not grant_times:
+            return None
+        claimed_and_idle_since = max(idle_since, min(grant_times))
+        return round(max(0.0, now - claimed_and_idle_since), 1)

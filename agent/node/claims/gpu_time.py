@@ -30,12 +30,12 @@ class GpuTimeCounter:
         self._updated_at = now
         claimed_amounts = claims.amounts_by_account.items()
         self._gpus_held_by_users = [
-            (self._get_or_add_user_key(account.name), milli / MILLI_PER_UNIT)
+            (self._register_user_for_metrics(account.name), milli / MILLI_PER_UNIT)
             for (account, pool), milli in claimed_amounts
             if pool == GPUS
         ]
 
-    def _get_or_add_user_key(self, user: str) -> str:
+    def _register_user_for_metrics(self, user: str) -> str:
         if user not in self.seconds_by_user and len(self.seconds_by_user) >= _MAX_USERS:
             user = _OTHER_USERS
         self.seconds_by_user.setdefault(user, 0.0)

@@ -33,11 +33,10 @@ class PermanentWorkersFile:
     """
 
     def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
-        self._state, self._clock = state, clock
-        claims, has_rebooted = load_and_decode_state(state, _FILE_NAME, self._decode_claims_and_reboot_flag) or (
-            [],
-            False,
-        )
+        self._state = state
+        self._clock = clock
+        stored = load_and_decode_state(state, _FILE_NAME, self._decode_claims_and_reboot_flag)
+        claims, has_rebooted = stored or ([], False)
         self.before_reboot: Sequence[Claim] = claims if has_rebooted else ()
         self._last_seen = {claim.fence: (claim, clock.unix()) for claim in claims}
 

@@ -70,7 +70,7 @@ class WaitGroupSummary(NamedTuple):
     lease: float = TICKET_TTL_SECONDS
 
     def to_plain(self) -> list[Any]:
-        return [_encode_field(field) for field in self]
+        return [_encode_message_field(field) for field in self]
 
 
 class ForecastStart(NamedTuple):
@@ -128,10 +128,10 @@ class TicketStatus(NamedTuple):
     behind: str = ""
 
     def to_plain(self) -> list[Any]:
-        return [_encode_field(field) for field in self]
+        return [_encode_message_field(field) for field in self]
 
 
-def _encode_field(value: Any) -> Any:
+def _encode_message_field(value: Any) -> Any:
     """Converts a message field to its wire format.
 
     Every float is a time in seconds. It is sent as whole microseconds, or as None if it is infinite.
@@ -139,7 +139,7 @@ def _encode_field(value: Any) -> Any:
     if isinstance(value, float):
         return None if value == math.inf else round(1e6 * value)
     if isinstance(value, tuple):
-        return [_encode_field(item) for item in cast("tuple[Any, ...]", value)]
+        return [_encode_message_field(item) for item in cast("tuple[Any, ...]", value)]
     return int(value) if isinstance(value, BlockerKind) else value
 
 
@@ -189,7 +189,8 @@ ticket_status_from_plain: Check = _build_named_tuple_validator(
     TicketStatus,
     # Only the first six fields are required, because shoal 0.3 sends only those six.
     6,
-    # This entry validates the field `grantable`, which error messages call "room".
+    # The key `room` validates the field `grantable`. The key differs from the field's name because error messages show
+    # the key.
     room=_COPIES,
     within=_SECONDS_OR_INFINITY,
     starts=_build_converting_validator(

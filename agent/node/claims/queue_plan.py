@@ -156,7 +156,7 @@ class QueuePosition(NamedTuple):
 
 
 class _FittingAllocations(NamedTuple):
-    """The resources for each requested claim that fits now. The work must finish with them by the time `until`."""
+    """The resources for each requested claim that fits now. The work must release them by the time `until`."""
 
     copies: Sequence[Allocation] = ()
     until: float = math.inf
@@ -211,13 +211,13 @@ class QueuePlan:
         A plan evicts workers for at most one entry. Other entries must wait for the next plan, which takes the freed
         resources into account.
         """
-        self._visit_in_fair_order(tickets, sort_key)
+        self._plan_entries_in_fair_order(tickets, sort_key)
 
-    def _visit_in_fair_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
+    def _plan_entries_in_fair_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
         """Offers or reserves resources for the wait queue entries in `tickets`, the lowest `sort_key` first.
 
-        An offer raises its user's share, and with it the sort key of all that user's entries. So the order can change
-        after every offer.
+        Offered resources count towards the user's share of the cluster, on which the sort key depends. So the order of
+        the entries can change after every offer.
         """
 
         def current_key(ticket: QueueTicket) -> tuple[float, ...]:
@@ -256,8 +256,8 @@ class QueuePlan:
         # identical claims that each caller needs.
         fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _FittingAllocations()
         if ticket.is_gang_request:
-            # Make no offer, and only report how many claims fit. The requesting agent decides when all its nodes are
-            # ready.
+            # For claims that must start together, only report how many fit, and make no offer. The requesting agent
+            # decides when all its nodes are ready.
             self.grantable[ticket] = len(fitting.copies)
         elif len(fitting.copies) == ticket.size:
             self._offer_resources(ticket, fitting.copies)
@@ -281,13 +281,14 @@ class QueuePlan:
         Work that will end before an earlier entry's reservation starts may borrow the reserved resources (backfill).
         Resources are borrowed only if more claims fit that way.
         """
-        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        demand, binding = self._resolve_request_demand(ticket.request)
         work_ends_at = self.now + ticket.summary.limit
         borrowable_starts = {
             reservation.start for reservation in position.reservations if reservation.start >= work_ends_at
         }
 
-        # Try without a deadline first, which borrows nothing. Each earlier deadline makes more reservations borrowable.
+        # First try without a deadline for the work, so that no reserved resources are borrowed. Then try ever earlier
+        # deadlines, each of which lets the work borrow from more reservations.
         best = _FittingAllocations()
         for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
             free_resources = self.free_resources_for(ticket.request, position, deadline)
@@ -336,7 +337,7 @@ class QueuePlan:
         If on-demand workers are in the way and may be evicted now, they are recorded in `self.eviction`.
         """
         claim_count = ticket.summary.reserves
-        eviction_set = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
+        eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
         if eviction_set is None:
             starts = self._forecast_claim_starts(ticket, position, claim_count, self._expected_claim_ends)
         else:
@@ -344,11 +345,11 @@ class QueuePlan:
             # workers will free, even if another GPU would be free sooner.
             worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
             free_resources = position.free_resources_until(math.inf)
-            demand, binding = self._demand_and_gpu_constraints(ticket.request)
+            demand, binding = self._resolve_request_demand(ticket.request)
             starts = list(islice(forecast_grants(free_resources, worker_ends, demand, binding, self.now), claim_count))
 
-            # Evict only if the work could then start: a caller wants a grant, and the request's other nodes, if any,
-            # are ready.
+            # Evict workers only if the waiting work could then start. That requires a caller that wants a grant and,
+            # for a multi-node request, that the other nodes are ready.
             can_start = ticket.tasks and ticket.others_start <= self.now
             if can_start and eviction_set.is_evictable_now and eviction_set.claims_to_cancel and self.eviction is None:
                 self.eviction = ticket, eviction_set.claims_to_cancel
@@ -361,13 +362,13 @@ class QueuePlan:
             reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
             self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
 
-    def _eviction_candidates(
+    def _list_eviction_candidates(
         self, ticket: QueueTicket, position: QueuePosition, *, as_worker: bool = False
     ) -> list[EvictionCandidate]:
         """Returns the on-demand workers that will stop, or could be evicted, to free resources for a waiting request.
 
-        A request for a worker may evict more workers than a request for a job. With `as_worker`, any request is treated
-        as a request for a worker.
+        A request that starts a worker may evict any on-demand worker, whereas a job may evict only idle or broken
+        workers. If `as_worker` is set, the request is treated as if it started a worker.
         """
         for_worker = as_worker or bool(ticket.request.worker)
         candidates = self._services.on_demand.eviction_candidates(self._accounting, self.now, for_worker=for_worker)
@@ -409,15 +410,16 @@ class QueuePlan:
 
         `get_claim_ends` returns when the running claims are assumed to end, earliest first.
         """
-        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        demand, binding = self._resolve_request_demand(ticket.request)
         free_now = position.free_resources_until(math.inf)
 
-        # Collect what else will free resources: the work that entries ahead are being offered, and evicted workers.
+        # Collect the other events that will free resources: the end of the work that earlier queue entries are about to
+        # start, and the eviction of on-demand workers.
         other_ends = [end for _, end in position.turns]
-        other_ends += [worker.expected_end for worker in self._eviction_candidates(ticket, position)]
-        # Assume that the work of an entry ahead with a reservation takes no time. This optimism makes all large
-        # requests queue on the node that will be empty first, instead of each keeping a different node idle. Workers
-        # are the exception, because they run for a long time.
+        other_ends += [worker.expected_end for worker in self._list_eviction_candidates(ticket, position)]
+        # If an earlier queue entry has a reservation, assume that its work takes no time. This optimism makes all large
+        # requests queue on the node that will be empty first, instead of each keeping a different node idle. Do not
+        # assume this for a worker that is ranked before jobs, because a worker runs for a long time.
         for reservation in position.reservations:
             if not reservation.ticket.has_worker_priority:
                 other_ends += [
@@ -435,8 +437,8 @@ class QueuePlan:
         if len(starts) >= needed_claims:
             ticket.ignores_unclaimed_until = self.now + _IGNORE_UNCLAIMED_USE_SECONDS
         elif ticket.ignores_unclaimed_until > self.now:
-            # The request was expected to fit until recently. Forecast again without the memory that is used without a
-            # claim, because such use is often brief.
+            # The request was expected to fit until recently. Forecast again as if processes without a claim were using
+            # nothing, because their use is often brief.
             return forecast_from(free_resources_ignoring_unclaimed_use(free_now))
         return starts
 
@@ -450,7 +452,10 @@ class QueuePlan:
         return [*self._end_predictor.claims.values(), *(vacancy.claim for vacancy in self._kept_by_vacancy)]
 
     def _is_expected_to_end(self, claim: Claim) -> bool:
-        """Returns False for an on-demand worker and for a supervised worker without a time limit, else True."""
+        """Returns True if forecasts may assume that the claim will end and free its resources.
+
+        Forecasts do not assume this for an on-demand worker, or for a supervised worker without a time limit.
+        """
         return not (claim.idle_limit_s or self._services.is_permanent_worker(claim))
 
     def _expected_claim_ends(self) -> Iterator[TimedAllocation]:
@@ -480,11 +485,14 @@ class QueuePlan:
             for claim in ending_claims
         )
 
-    def _demand_and_gpu_constraints(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
+    def _resolve_request_demand(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
         return resolve_demand_and_gpu_constraints(request, self._measurement)
 
     def position(self, ticket: QueueTicket | None) -> QueuePosition:
-        """Returns the position of the entry `ticket` in the wait queue. None, or an unknown entry, is placed last."""
+        """Returns the position of the entry `ticket` in the wait queue.
+
+        If `ticket` is None or is not in the queue, the position behind the last entry is returned.
+        """
         return self._end_of_queue if ticket is None else self._positions.get(ticket, self._end_of_queue)
 
     def ticket_status(self, ticket: QueueTicket, now: float) -> TicketStatus:
@@ -504,9 +512,9 @@ class QueuePlan:
             claims_so_far += len(list(simultaneous))
             starts.append(ForecastStart(max(0.0, start_at - now), claims_so_far, is_certain))
 
-        # Unless all claims fit now, explain the wait. On-demand workers that could be evicted are the preferred
-        # explanation.
-        eviction_set = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
+        # Unless all claims fit now, explain why the request must wait. If possible, name the on-demand workers that
+        # could be evicted for the request.
+        eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
         eviction_reason = reason = ""
         if fitting_count != ticket.size:
             eviction_reason = self._explain_wait_for_eviction(ticket, eviction_set)
@@ -520,27 +528,27 @@ class QueuePlan:
             ahead=position.ahead,
             reason=reason,
             blocker=self.blocker_kind(ticket),
-            latest=max(0.0, self._start_time_by_time_limits(ticket) - now),
+            latest=max(0.0, self._forecast_start_from_time_limits(ticket) - now),
             is_swap=eviction_set is not None,
             unused_s=0.0 if eviction_set is None else eviction_set.seconds_since_last_use(now),
             may_evict=bool(eviction_reason),
             behind=self._describe_blocking_jobs(ticket, position),
         )
 
-    def _start_time_by_time_limits(self, ticket: QueueTicket) -> float:
+    def _forecast_start_from_time_limits(self, ticket: QueueTicket) -> float:
         """Returns the time at which a waiting request will fit if all running claims last until their time limits.
 
         Returns infinity if the claims that have a time limit do not free enough resources.
         """
         claim_count = ticket.summary.reserves or 1
         certain_ends = (end for end in self._expected_claim_ends() if end.is_certain)
-        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        demand, binding = self._resolve_request_demand(ticket.request)
         grants = forecast_grants(self._stock_without_kept, certain_ends, demand, binding, self.now)
         starts = list(islice(grants, claim_count))
         return starts[-1].at if len(starts) == claim_count else math.inf
 
     def tickets_delayed_in(self, other_plan: QueuePlan) -> Iterator[QueueTicket]:
-        """Yields the wait queue entries whose reservation would start later, or be lost, in the `other_plan` plan."""
+        """Yields the wait queue entries whose reservation starts later in `other_plan`, or is missing there."""
         other_starts = {reservation.ticket: reservation.start for reservation in other_plan.position(None).reservations}
         return (
             reservation.ticket
@@ -554,7 +562,7 @@ class QueuePlan:
             return eviction_set.wait_reason
         # Also consider the workers that a job may evict only after they have been idle for longer.
         position = self.position(ticket)
-        all_candidates = self._eviction_candidates(ticket, position, as_worker=True)
+        all_candidates = self._list_eviction_candidates(ticket, position, as_worker=True)
         later_set = self._choose_eviction_set(ticket, position, all_candidates)
         return describe_wait_for_idle_workers(later_set) if later_set is not None and later_set.candidates else ""
 
@@ -578,7 +586,7 @@ class QueuePlan:
             jobs.append(EvictionCandidate(end.at, self.now, end.amounts, description, is_evictable=False))
 
         # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
-        freed_by_workers = (worker.amounts for worker in self._eviction_candidates(ticket, position))
+        freed_by_workers = (worker.amounts for worker in self._list_eviction_candidates(ticket, position))
         free_resources = reduce(release_allocation, freed_by_workers, position.free_resources_until(math.inf))
         blocking = EvictionSet.choose(free_resources, jobs, lambda stock: self.fits(stock, ticket.request, 1))
         if blocking is None:
@@ -588,7 +596,7 @@ class QueuePlan:
 
     def _explain_why_waiting(self, ticket: QueueTicket, fitting_count: int) -> str:
         """Returns a message that says why only `fitting_count` of a waiting request's claims can be granted now."""
-        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        demand, binding = self._resolve_request_demand(ticket.request)
         needed_count = ticket.size if ticket.is_before_0_3 else max(fitting_count + 1, ticket.summary.reserves)
         # Ignore the other waiting requests, to tell a real shortage from resources that are merely reserved.
         allocated_count, remaining = allocate_copies(self._free_stock, demand, binding, needed_count)
@@ -616,7 +624,7 @@ class QueuePlan:
         # Find out which resource the last of the claims would lack if only the permanent workers were running.
         worker_allocations = (claim_to_allocation(claim, self._measurement.devices) for claim in permanent_workers)
         free_beside_workers = reduce(Stock.with_allocation, worker_allocations, idle_node)
-        demand, binding = self._demand_and_gpu_constraints(request)
+        demand, binding = self._resolve_request_demand(request)
         _, remaining = allocate_copies(free_beside_workers, demand, binding, claim_count - 1)
         outcome = try_allocate(remaining, demand, binding)
         if not isinstance(outcome, Shortage):
@@ -638,8 +646,8 @@ class QueuePlan:
 
         `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
         """
-        # Check first whether the resources that are kept for other workers' replacements are enough to block the
-        # request.
+        # First check whether the request is blocked merely by resources that are kept for the replacements of ended
+        # workers.
         replaced_worker = self._find_ended_worker_replaced_by(request)
         other_workers = [ended.claim for ended in self._kept_by_vacancy if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
@@ -647,8 +655,8 @@ class QueuePlan:
             worker = _describe_worker(other_workers[0])
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
-        # Otherwise name the first entry ahead in the queue that has a reservation or an offer.
-        blocker = next(self._tickets_holding_capacity_ahead(ticket), None)
+        # Name the first earlier wait queue entry for which resources are reserved or on offer.
+        blocker = next(self._earlier_entries_with_offer_or_reservation(ticket), None)
         message = _KEPT_FOR_OLDER_WAITER if ticket is None or ticket.is_before_0_3 else _RESERVED_FOR_WAITER_AHEAD
         if blocker is None:
             return message
@@ -656,7 +664,7 @@ class QueuePlan:
         user = blocker.request.user or blocker.request.uid
         return f"{message}: {user} waits for {multiplier}{blocker.request.demand}"
 
-    def _tickets_holding_capacity_ahead(self, ticket: QueueTicket | None) -> Iterator[QueueTicket]:
+    def _earlier_entries_with_offer_or_reservation(self, ticket: QueueTicket | None) -> Iterator[QueueTicket]:
         """Yields the wait queue entries ahead of `ticket` for which resources are reserved or on offer."""
         position = self.position(ticket)
         yield from (reservation.ticket for reservation in position.reservations)
@@ -664,7 +672,7 @@ class QueuePlan:
 
     def has_offer_or_reservation(self, ticket: QueueTicket) -> bool:
         """Returns True if resources are offered to, or reserved for, the wait queue entry `ticket`."""
-        return ticket in self._tickets_holding_capacity_ahead(None)
+        return ticket in self._earlier_entries_with_offer_or_reservation(None)
 
     def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
         """Returns which kind of wait queue entry keeps a gang-scheduled request from getting free resources here."""
@@ -674,14 +682,14 @@ class QueuePlan:
         # deadlock.
         blockers = [
             other
-            for other in self._tickets_holding_capacity_ahead(ticket)
+            for other in self._earlier_entries_with_offer_or_reservation(ticket)
             if other.is_gang_request or other.is_before_0_3
         ]
         if not blockers:
             return BlockerKind.NONE
 
         # Report no blocker if the request would get no more claims even with an empty queue.
-        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        demand, binding = self._resolve_request_demand(ticket.request)
         count_with_empty_queue, _ = allocate_copies(self._free_stock, demand, binding, ticket.size)
         if count_with_empty_queue <= self.grantable[ticket]:
             return BlockerKind.NONE
@@ -689,14 +697,15 @@ class QueuePlan:
 
     def fits(self, free_resources: Stock, request: ClaimRequest, claim_count: int) -> bool:
         """Returns True if the given free resources are enough for `claim_count` identical claims for `request`."""
-        return (
-            allocate_copies(free_resources, *self._demand_and_gpu_constraints(request), claim_count)[0] == claim_count
-        )
+        demand, binding = self._resolve_request_demand(request)
+        fitting_count, _ = allocate_copies(free_resources, demand, binding, claim_count)
+        return fitting_count == claim_count
 
     def reserved_gpus(self) -> dict[int, QueueTicket]:
         """Returns the GPUs that have free capacity but are held back for a waiting request or a worker's replacement.
 
-        The result maps each GPU's index to the wait queue entry for which the GPU is held back.
+        The result maps each GPU's index to the wait queue entry for which the GPU is held back. Status listings show
+        these GPUs as "kept".
         """
         not_fully_claimed = {gpu.number for gpu in self._free_stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
         ticket_by_gpu: dict[int, QueueTicket] = {}
@@ -706,9 +715,9 @@ class QueuePlan:
                 for gpu_index in not_fully_claimed.intersection(allocation.gpus):
                     ticket_by_gpu[gpu_index] = reservation.ticket
 
-        # The replacement of an ended worker takes precedence over all reservations.
+        # If a GPU is kept for the replacement of an ended worker, report the replacement instead of any reservation.
         for ended_worker, allocation in self._kept_by_vacancy.items():
-            ticket_by_gpu |= dict.fromkeys(allocation.gpus, _placeholder_ticket_for_replacement(ended_worker))
+            ticket_by_gpu |= dict.fromkeys(allocation.gpus, _build_queue_entry_for_replacement_worker(ended_worker))
         return ticket_by_gpu
 
 
@@ -716,7 +725,7 @@ def _describe_worker(claim: Claim) -> str:
     return f"{claim.worker} of {claim.user or claim.uid} ({claim.demand})"
 
 
-def _placeholder_ticket_for_replacement(ended_worker: EndedWorker) -> QueueTicket:
+def _build_queue_entry_for_replacement_worker(ended_worker: EndedWorker) -> QueueTicket:
     """Returns a placeholder wait queue entry for an ended worker's replacement, which has not requested a claim yet.
 
     Status listings use the entry to show for whom the ended worker's GPUs are reserved.

@@ -113,9 +113,8 @@ class ClaimStore:
 
         The write is postponed if the change log already has all changes and the last snapshot is recent.
         """
-        is_recent = time.monotonic() < self._last_snapshot_at + _SNAPSHOT_PAUSE_SECONDS_PER_CLAIM * len(
-            self._stored_claim_ids or ()
-        )
+        snapshot_interval_s = _SNAPSHOT_PAUSE_SECONDS_PER_CLAIM * len(self._stored_claim_ids or ())
+        is_recent = time.monotonic() < self._last_snapshot_at + snapshot_interval_s
         if self.needs_rewrite and (self._stored_revision < self._revision or not is_recent):
             await self.write_or_log_error(whole=True)
 
@@ -163,7 +162,8 @@ class ClaimStore:
         if not whole and self._try_append_changes(self._state):
             return
 
-        # Otherwise append in a thread, or write a snapshot if appending is not wanted, not possible or fails.
+        # Append the changes in a thread. Write a full snapshot instead if the caller asks for one, or if appending is
+        # impossible or fails.
         self._write_finished = finished = trio.Event()
         try:
             revision = self._revision
@@ -223,8 +223,9 @@ class ClaimStore:
     def _take_changes_as_log_entry(self) -> dict[str, Any] | None:
         """Returns the unstored changes as one entry for the change log; None if a full snapshot is needed instead.
 
-        If an entry is returned, the set `_stored_claim_ids` is updated in place, and the attribute is then set to None.
-        The caller must put the set back once the entry is stored. So a failed append leads to a full snapshot.
+        When it returns an entry, this method updates the set `_stored_claim_ids` in place, and then sets that attribute
+        to None. The caller must restore the attribute once the entry is stored. If the append fails, the attribute
+        stays None, which makes the next write a full snapshot.
         """
         ledger, unclaimed_use_mb, ended_ids, _ = self._get_contents()
         stored_ids = self._stored_claim_ids
@@ -297,7 +298,8 @@ class ClaimStore:
         if state is None:
             return no_claims
 
-        # `clock.zero` is the Unix time at which the machine booted.
+        # Check whether the file was written since the machine booted (`clock.zero`). Damage to an older file is
+        # harmless, because the reboot has ended the jobs of its claims.
         was_written_during_this_boot = state.last_write_time(_CLAIMS_FILE) >= self._clock.zero
         earlier_warning_count = len(state.warnings)
         state.warn_if_log_is_orphaned(_CLAIMS_FILE)
@@ -314,8 +316,8 @@ class ClaimStore:
 
     def _decode_snapshot(self, snapshot: Any) -> StoredClaims:
         """Builds the stored state from the contents of the snapshot file and from the change log."""
-        # Apply the change log, unless it is from an earlier boot. The key "changes" holds the token of the snapshot's
-        # log.
+        # Apply the change log, unless the snapshot is from an earlier boot. The key "changes" holds the random token
+        # that identifies the change log belonging to this snapshot.
         if self._state is not None and "changes" in snapshot and snapshot["boot"] == self._clock.boot:
             changes = self._state.load_changes(_CLAIMS_FILE, str(snapshot["changes"]))
             snapshot = self._replay_change_log(snapshot, changes)
@@ -328,8 +330,8 @@ class ClaimStore:
         fence = int(snapshot["fence"])
         ended_ids = [str(claim_id) for claim_id in snapshot.get("ended", ())]
 
-        # A reboot ends all claims. Skip all reserved fencing tokens, because the latest grants may not have reached the
-        # disk.
+        # After a reboot, discard all claims. Continue counting after the highest fencing token that was reserved on
+        # disk, because the latest grants may not have reached the disk.
         if self._clock.has_rebooted(snapshot):
             empty_ledger = ClaimLedger((), max(fence, self._highest_reserved_fence))
             return StoredClaims(empty_ledger, {}, [*ended_ids, *(claim.claim_id for claim in claims)])

@@ -22,8 +22,9 @@ PAUSE_SECONDS = 120.0
 SETTLE_SECONDS = 10.0
 # A GPU counts as under load if its utilisation is at least this percentage.
 _MIN_LOAD_PERCENT = 10
-# A GPU that shows a desktop counts as under load only from this higher utilisation. An otherwise idle GPU runs at its
-# lowest clock speed, where drawing the screen alone can cause a utilisation of over 30%.
+# On a GPU that shows a desktop, a job is assumed to be running only if the utilisation is at least this percentage. The
+# threshold is high because an otherwise idle GPU runs at its lowest clock speed, where drawing the screen alone can
+# cause a utilisation of over 30%.
 _MIN_LOAD_PERCENT_WITH_DESKTOP = 50
 # A process that both computes and draws graphics counts as a compute job if it uses at least this many MiB of GPU
 # memory. If the driver lists no processes, this much unclaimed memory on a GPU with a display also counts as a job.
@@ -63,7 +64,9 @@ class UnclaimedComputeDetector:
         in use without a claim, apart from the desktop's memory.
         """
         job_pids = _find_possible_job_pids(condition, unclaimed_processes, unclaimed_mb)
-        has_job_load = bool(job_pids) and (condition.utilisation or 0) >= _min_load_percent(condition, job_pids)
+        has_job_load = bool(job_pids) and (condition.utilisation or 0) >= _min_utilisation_to_count_as_computing(
+            condition, job_pids
+        )
 
         # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that
         # time, mark no further process as computing, and only forget the processes that are gone.
@@ -81,7 +84,8 @@ class UnclaimedComputeDetector:
             self._computing_pids = frozenset()
             self._load_stopped_at = math.inf
 
-        # Note when one of the two timeouts above will next change the result.
+        # Record when the result can next change: when the load can no longer stem from an ended claim, or when a pause
+        # in the load has lasted too long.
         if has_job_load and now < load_is_reliable_at:
             self.next_update_at = load_is_reliable_at
         else:
@@ -99,7 +103,7 @@ def _find_possible_job_pids(
     pids = {
         process.pid
         for process in unclaimed_processes
-        if process.computes and (not process.draws or _uses_job_sized_memory(process))
+        if process.computes and (not process.draws or _uses_enough_gpu_memory_for_a_job(process))
     }
     min_job_mb = _MIN_JOB_MB if condition.has_display else _MIN_HEADLESS_JOB_MB
     if unclaimed_mb >= min_job_mb and not condition.processes:
@@ -107,10 +111,10 @@ def _find_possible_job_pids(
     return pids
 
 
-def _min_load_percent(condition: Condition, job_pids: set[int]) -> int:
-    """Returns the GPU utilisation from which the load is attributed to the compute jobs in `job_pids`.
+def _min_utilisation_to_count_as_computing(condition: Condition, job_pids: set[int]) -> int:
+    """Returns the lowest GPU utilisation, in percent, at which the processes in `job_pids` count as computing.
 
-    The threshold is higher if the GPU draws a desktop, or if the driver lists no processes.
+    The threshold is higher if the GPU draws a desktop, or if a job is only inferred from the GPU's used memory.
     """
     has_desktop = condition.has_display or any(
         process.draws and process.pid not in job_pids for process in condition.processes
@@ -118,5 +122,5 @@ def _min_load_percent(condition: Condition, job_pids: set[int]) -> int:
     return _MIN_LOAD_PERCENT_WITH_DESKTOP if has_desktop or _UNKNOWN_PID in job_pids else _MIN_LOAD_PERCENT
 
 
-def _uses_job_sized_memory(process: GpuUser) -> bool:
+def _uses_enough_gpu_memory_for_a_job(process: GpuUser) -> bool:
     return (process.memory_mb or 0) >= _MIN_JOB_MB

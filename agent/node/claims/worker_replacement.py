@@ -30,12 +30,15 @@ def replacement_start_time(claim: Claim) -> float:
     """
     if claim.time_s is None or claim.granted_at is None or claim.ready_at is None:
         return math.inf
-    ahead = _LOAD_FACTOR * (claim.ready_at - claim.granted_at) + _MARGIN_SECONDS
-    return claim.time_limit_reached_at - min(ahead, claim.time_s / 2)
+    lead_time_s = _LOAD_FACTOR * (claim.ready_at - claim.granted_at) + _MARGIN_SECONDS
+    return claim.time_limit_reached_at - min(lead_time_s, claim.time_s / 2)
 
 
 def replacement_reason(claim: Claim, devices: Sequence[GpuDevice], now: float) -> str:
-    """Returns why the worker under `claim` should be replaced (faulty GPU or near time limit), or "" if not."""
+    """Returns why a claim's worker should be replaced: its GPU is faulty, or its time limit is near.
+
+    Returns "" if the worker needs no replacement.
+    """
     if any(device.condition.fault and claim.holds_gpu(device) for device in devices):
         return FAULTY_GPU
     return NEAR_LIMIT if now >= replacement_start_time(claim) else ""
