@@ -73,10 +73,10 @@ AddressSetting = Address | OwnAddress
 
 
 def pin_with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
-    """Attaches `fallback`, an interface or network, to a fixed bind address, for use if the address is lost.
+    """Adds a fallback interface or network to a fixed bind address, for use if the machine loses that address.
 
-    Returns `setting` unchanged if it is already an interface or a network. A loopback address is also returned
-    unchanged: it may be used without an encryption key, so it must not fall back to a network address.
+    Returns `setting` unchanged if it is already an interface or a network. A loopback address also gets no fallback,
+    because gossip on loopback may be unencrypted and must not move to a network address.
     """
     if isinstance(setting, OwnAddress) or not is_non_loopback(setting):
         return setting
@@ -115,7 +115,8 @@ def parse_advertise_setting(value: object) -> AddressSetting | None:
     if (rule := _parse_interface_or_network(value, lowest_port=1)) is not None:
         return rule
     host, port = _parse_fixed_address(parse_advertised_address, value)
-    return host, port if split_host_port(value)[1] else 0
+    has_explicit_port = bool(split_host_port(value)[1])
+    return host, port if has_explicit_port else 0
 
 
 def format_setting_host(setting: AddressSetting) -> str:
@@ -153,7 +154,10 @@ def _parse_interface_or_network(text: str, lowest_port: int) -> OwnAddress | Non
 
 
 def _parse_network(text: str) -> IpNetwork:
-    """Parses a network in CIDR notation. If it has host bits set, the error suggests the network and the address."""
+    """Parses a network in CIDR notation.
+
+    For a text with host bits set, such as `10.0.0.7/8`, the error suggests `10.0.0.0/8` or `10.0.0.7`.
+    """
     try:
         return ipaddress.ip_network(text)
     except ValueError:
@@ -183,7 +187,10 @@ def _require_ipv6_brackets(text: str) -> None:
     host, _, port = text.rpartition(":")
     if host.count(":") < 2 or text.startswith("[") or not _PORT_PATTERN.fullmatch(port):
         return
-    if _is_ip_address(host) and (int(port) in (GOSSIP_PORT, HTTP_PORT) or not _is_ip_address(text)):
+    if not _is_ip_address(host):
+        return
+    # Treat the last group as a port if it is a default port of shoal, or if the whole text is not a valid address.
+    if int(port) in (GOSSIP_PORT, HTTP_PORT) or not _is_ip_address(text):
         raise InvalidAddress(f"expected brackets around an IPv6 address with a port: [{host}]:{port}, got {text!r}")
 
 

@@ -17,8 +17,8 @@ from ..protocol.secret_texts import MASK
 from .addresses import InvalidAddress, TokenGivenAsAddress, parse_seed_address
 
 _SRV_PREFIX, _FILE_PREFIX = "srv:", "file:"
-# An SRV name is `_service._protocol.name` (RFC 2782). This pattern matches one DNS label of it: up to 63 letters,
-# digits, hyphens and underscores.
+# Matches one dot-separated label of an SRV name (`_service._protocol.name`, RFC 2782): up to 63 letters, digits,
+# hyphens and underscores.
 _DNS_LABEL_PATTERN = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _SRV_NAME_PATTERN = re.compile(rf"_{_DNS_LABEL_PATTERN}\._(udp|tcp)(\.{_DNS_LABEL_PATTERN})+\.?", re.IGNORECASE)
 _MAX_DNS_NAME_CHARACTERS = 253

@@ -28,7 +28,8 @@ from .settings import FREE_FORM_SECTIONS
 
 DEFAULT_DIRECTORY = "/etc/shoal"
 MAIN_FILE = "shoal.toml"
-# macOS and Emacs create companion files with these name prefixes. They also end in `.toml`, but must not be read.
+# macOS and Emacs create companion files whose names have these prefixes. A companion of a TOML file also ends in
+# `.toml`, but must not be read as configuration.
 _COMPANION_FILE_PREFIXES = ("._", ".#")
 # Matches file names in `conf.d` that look like configuration but have the wrong extension, such as the `.toml.txt` that
 # Notepad saves. Backups and `.disabled` files do not match.
@@ -41,8 +42,8 @@ _KUBERNETES_VARIABLE_PATTERN = re.compile(
 )
 # The environment variable that holds the path of the configuration file or directory.
 CONFIG_VARIABLE = "SHOAL_CONFIG"
-# Matches the `SHOAL_*` environment variables that are not agent settings. CLI commands read some of them. `shoal exec`
-# sets the rest for a job, and an agent that the job starts inherits them.
+# Matches the `SHOAL_*` environment variables that are not agent settings. They are either read by CLI commands, or set
+# by `shoal exec` for a job, which may start an agent that inherits them.
 _NON_SETTING_VARIABLE_PATTERN = re.compile(
     r"SHOAL_(CONFIG|TOKEN|SSH|NODE|CLAIM|RANK|WORLD_SIZE|HOSTS|ADDRESSES|JOB|TASK|ATTEMPT|GPU_UUIDS|THREADS"
     r"|MODEL_URL|MODEL_NAME|IN_SCOPE|IN_PLACE|SUBMITIT_QUEUE|PORT|TMPDIR|TASK_NUMBER|SLURM|SCRIPT_PID|STEP"
@@ -82,8 +83,8 @@ class RawSetting:
 def find_config_files(path: str | None) -> list[Path]:
     """Returns the configuration files to read, in order of rising precedence.
 
-    If `path` is a file, only that file is read. For a directory, these are `shoal.toml` and then `conf.d/*.toml`,
-    sorted by name. If `path` is None, the default directory is used, and it need not exist.
+    If `path` is a file, only that file is returned. If it is a directory, the result is its `shoal.toml` followed by
+    its `conf.d/*.toml`, sorted by name. If `path` is None, the default directory is used, and it need not exist.
 
     Raises:
         BadConfiguration: `path` does not exist, or this user may not read the directory.
@@ -100,7 +101,7 @@ def find_config_files(path: str | None) -> list[Path]:
         main_files = [main_file] if main_file.exists() else []
         return [*main_files, *sorted(drop_in_files)]
     except OSError as error:
-        raise _unreadable_file_error(config_path, error) from error
+        raise _make_unreadable_file_error(config_path, error) from error
 
 
 def find_misnamed_file_warnings(path: str | None) -> Iterator[str]:
@@ -111,10 +112,10 @@ def find_misnamed_file_warnings(path: str | None) -> Iterator[str]:
 
 
 def find_world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
-    """Yields a warning for each world-writable file. Group-writable files get no warning.
+    """Yields a warning for each world-writable configuration file. Group-writable files get no warning.
 
-    Whoever can edit the configuration decides who may use the agent and which programs it runs. Such a file results,
-    for example, from `shoal config example > FILE` with umask 0.
+    Whoever can edit the configuration decides who may use the agent and which programs it runs. A file becomes
+    world-writable through, for example, `shoal config example > FILE` with umask 0.
     """
     for file in files:
         mode = stat.S_IMODE(file.stat().st_mode)
@@ -122,7 +123,7 @@ def find_world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
             yield f"every user of this machine can change {file} (mode {mode:04o}): run chmod 644 {file}"
 
 
-def _unreadable_file_error(path: Path, error: OSError) -> ShoalError:
+def _make_unreadable_file_error(path: Path, error: OSError) -> ShoalError:
     """Returns the exception to raise for a configuration file that cannot be read.
 
     For a transient failure this is TryAgain, whose exit code makes systemd restart the agent.
@@ -143,22 +144,24 @@ def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSett
         content = _read_config_text(path)
         tables = parse_toml(content)
     except OSError as error:
-        raise _unreadable_file_error(path, error) from error
+        raise _make_unreadable_file_error(path, error) from error
     except TextEncodingError as error:
         raise BadConfiguration(f"{path}: {error}") from error
     except TomlSyntaxError as error:
-        raise BadConfiguration(f"{_format_location(path, error.line)}: the file is not valid TOML: {error}") from error
+        raise BadConfiguration(
+            f"{_format_file_and_line(path, error.line)}: the file is not valid TOML: {error}"
+        ) from error
 
     key_lines = KeyLineNumbers(content)
     for section, table in tables.items():
         if section not in sections or not _is_toml_table(table):
-            location = _format_location(path, key_lines.line_number((section,)))
+            location = _format_file_and_line(path, key_lines.line_number((section,)))
             yield RawSetting(section, None, table, "file", location)
             continue
         # Only `[labels]` and `[resources]` allow dotted keys, which TOML parses as nested tables.
         max_key_parts = KEY_PARTS if section in FREE_FORM_SECTIONS else 1
         for keys, value in _flatten_table(table, depth=max_key_parts):
-            location = _format_location(path, key_lines.line_number((section, *keys)))
+            location = _format_file_and_line(path, key_lines.line_number((section, *keys)))
             # A special comment can name a network or interface to use if the machine loses the bind address.
             is_bind_setting = (section, *keys) == ("gossip", "bind")
             fallback = _parse_bind_fallback_comment(content, value) if is_bind_setting else ""
@@ -216,6 +219,7 @@ class KeyLineNumbers:
                 path = (*section, *_split_dotted_key(assignment[1]))
             else:
                 continue
+            # Record the line for this key, and for each enclosing table that has no line yet.
             while path and path not in self._first_line_by_key:
                 self._first_line_by_key[path] = number
                 path = path[:-1]
@@ -235,7 +239,7 @@ def _split_dotted_key(dotted: str) -> tuple[str, ...]:
     return tuple(part[1:-1] if part[0] in "\"'" else part for part in _KEY_PART_PATTERN.findall(dotted)[:KEY_PARTS])
 
 
-def _format_location(path: Path, line: int) -> str:
+def _format_file_and_line(path: Path, line: int) -> str:
     return f"{path}:{line}" if line else str(path)
 
 

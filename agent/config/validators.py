@@ -133,8 +133,8 @@ def check_name_or_empty(value: object) -> str:
 def check_custom_label_key(value: object) -> str:
     """Checks that `value` is the key of a user-defined label, or is empty.
 
-    Keys that shoal sets itself are rejected. `node.only_for` reserves a node for work that requires the label, and any
-    work might require a built-in label.
+    This validates `node.only_for`, which reserves a node for work that requires the label. Built-in labels are
+    rejected, because unrelated work might require them too.
     """
     wanted = 'the key of one label of your own, such as "backup"'
     if not isinstance(value, str):
@@ -181,10 +181,10 @@ def parse_duration_seconds(value: object) -> int:
 
 def parse_port_range(value: object) -> tuple[int, int]:
     """Parses a port range such as "20000-20099" or "20000:20099", and returns its first and last port."""
-    found = re.fullmatch(r"([0-9]{1,5}) *[-:\N{EN DASH}] *([0-9]{1,5})", str(value).strip())
-    if found is None or not _FIRST_USER_PORT <= int(found[1]) < int(found[2]) < 1 << 16:
+    match = re.fullmatch(r"([0-9]{1,5}) *[-:\N{EN DASH}] *([0-9]{1,5})", str(value).strip())
+    if match is None or not _FIRST_USER_PORT <= int(match[1]) < int(match[2]) < 1 << 16:
         raise ValueRefused("", f'a range of ports within {_FIRST_USER_PORT}-65535, such as "20000-20099"', value)
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
 def check_resource_counter(key: str, value: object) -> int:

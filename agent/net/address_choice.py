@@ -54,7 +54,7 @@ def choose_local_host(setting: AddressSetting, addresses: Iterable[LocalAddress]
     if not matching:
         raise AddressUnusable(str(setting), _explain_why_no_address_matches(setting, candidates), errno.EADDRNOTAVAIL)
     best = min(matching, key=_address_preference_key)
-    return ChosenHost(_format_host(best), _explain_address_choice(setting, best, matching))
+    return ChosenHost(_format_ip_with_zone(best), _explain_address_choice(setting, best, matching))
 
 
 def _explain_address_choice(rule: OwnAddress, chosen: LocalAddress, matching: list[LocalAddress]) -> str:
@@ -73,7 +73,7 @@ def _choose_pinned_host_or_fallback(pinned: PinnedAddress, addresses: list[Local
     If the fallback has no usable address either, returns the configured host.
     """
     pinned_host = pinned[0]
-    if pinned_host not in map(_format_host, addresses):
+    if pinned_host not in map(_format_ip_with_zone, addresses):
         # Consider only routable addresses of the same IP version. A VPN interface that is down may keep a link-local
         # or IPv6 address, at which other nodes cannot reach this node.
         same_version = (address for address in addresses if address.host.version == ip_version_of_setting(pinned))
@@ -101,7 +101,7 @@ def _address_preference_key(address: LocalAddress) -> tuple[bool, bool, bool]:
     return address.host.is_link_local, address.is_secondary, address.host.version == 6
 
 
-def _format_host(address: LocalAddress) -> str:
+def _format_ip_with_zone(address: LocalAddress) -> str:
     """Formats the IP address. Appends `%interface` to a link-local IPv6 address, which is unusable without it."""
     needs_interface = address.host.version == 6 and address.host.is_link_local
     return f"{address.host}%{address.interface}" if needs_interface else str(address.host)

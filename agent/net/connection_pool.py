@@ -14,7 +14,8 @@ from .. import forks
 # An idle connection is closed after this many seconds. The server's timeout (`tcp.REQUEST_TIMEOUT_SECONDS`) is longer,
 # so that the client closes first.
 IDLE_TIMEOUT_SECONDS = 2.0
-# Each idle connection uses a file descriptor here, and counts against the server's connection limit, so few are kept.
+# Maximum number of pooled connections. It is small, because each idle connection uses a local file descriptor and
+# counts against the server's connection limit.
 MAX_IDLE_CONNECTIONS = 16
 
 
@@ -48,7 +49,8 @@ class ConnectionPool:
         """Closes idle connections as they expire. When cancelled, closes all idle connections."""
         try:
             while True:
-                self._expiry_timer = trio.move_on_at(min((until for _, until in self._idle.values()), default=math.inf))
+                next_expiry = min((expires_at for _, expires_at in self._idle.values()), default=math.inf)
+                self._expiry_timer = trio.move_on_at(next_expiry)
                 with self._expiry_timer:
                     await trio.sleep_forever()
                 self._close_expired_connections(trio.current_time())
@@ -57,7 +59,8 @@ class ConnectionPool:
             self._close_expired_connections(math.inf)
 
     def _close_expired_connections(self, now: float) -> None:
-        for stream in [stream for stream, (_, until) in self._idle.items() if until <= now]:
+        expired = [stream for stream, (_, expires_at) in self._idle.items() if expires_at <= now]
+        for stream in expired:
             self._remove_idle_connection(stream)
             stream.socket.close()
 

@@ -59,7 +59,8 @@ class GossipEndpoint:
 def open_endpoint(gossip: GossipConfig, known_peers: Iterable[Address] = ()) -> GossipEndpoint:
     """Binds the gossip sockets, and chooses the address to advertise to other nodes.
 
-    If the sockets are bound to all addresses, the routes to `known_peers` are the last resort for that choice.
+    If the sockets are bound to all addresses and no better address is found, the node advertises its local address on
+    the route to one of the `known_peers`.
 
     Raises:
         AddressInUse: another process uses the port.
@@ -90,7 +91,11 @@ class AddressWatcher:
         endpoint: GossipEndpoint | ShoalError,
         known_peers: Iterable[Address] = (),
     ) -> None:
-        """`endpoint` is what `open_endpoint` returned or raised at startup, when called with the same `known_peers`."""
+        """Starts from the result of the first attempt to bind.
+
+        `endpoint` is the bound sockets that `open_endpoint` returned, or the error that it raised. That call must have
+        used the same `known_peers`.
+        """
         self._gossip = gossip
         self._driver = driver
         self._stored_peers = tuple(known_peers)
@@ -116,10 +121,8 @@ class AddressWatcher:
     def apply_settings_if_unbound(self, gossip: GossipConfig) -> GossipConfig:
         """Adopts reloaded `bind` and `advertise` settings if the sockets are not bound yet.
 
-        Returns the settings in use.
-
         Adopts nothing if any other gossip setting has changed as well. For example, the new address may need an
-        encryption key, and keys are read only at startup.
+        encryption key, and keys are read only at startup. Returns the gossip settings that are in effect afterwards.
         """
         corrected = attrs.evolve(self._gossip, bind=gossip.bind, advertise=gossip.advertise)
         if self.no_address_reason and corrected == gossip:
@@ -154,8 +157,8 @@ class AddressWatcher:
                 endpoint = open_endpoint(self._gossip, self._route_targets)
             except NoRoute as error:
                 self.no_address_reason = error.message
-                # Resolve the seeds' host names, so that the next attempt can advertise the address on the route to
-                # them.
+                # Resolve the seeds' host names, so that the next attempt can advertise the local address on the route
+                # to a seed.
                 seed_addresses, _failures = await resolve_seeds(self._gossip.seeds)
                 self._route_targets = (*seed_addresses, *self._stored_peers)
             except ShoalError as error:
@@ -177,8 +180,8 @@ class AddressWatcher:
     async def run(self) -> None:
         """Periodically checks whether the machine's address has changed, and switches gossip to the new address.
 
-        Keeps the old address while no usable address is found. Returns at once if the address is fixed and not
-        link-local.
+        Keeps the old address while no usable address is found. Returns at once if the settings allow only one address,
+        unless that address is link-local IPv6, whose interface may be re-created.
         """
         while can_own_address_change(self._gossip.advertise, self._gossip.bind) or "%" in self._bound_host.host:
             await trio.sleep(CHECK_SECONDS)
@@ -226,7 +229,10 @@ class AddressWatcher:
         self._driver.announce_new_address(address)
 
     def _log_error_once(self, error: ShoalError) -> None:
-        """Logs an address error unless it was just logged. Skips NoRoute, because a missing route is often brief."""
+        """Logs a warning about an unusable local address, unless the same warning was just logged.
+
+        A missing route (NoRoute) is not logged, because routes often come back soon.
+        """
         if not isinstance(error, NoRoute) and error.message != self._logged_error:
             hint = error.hint or "the agent continues by itself once this problem is fixed"
             log.warning("agent.no_address", error=error.message, hint=hint)

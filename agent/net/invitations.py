@@ -47,12 +47,12 @@ MAX_OPEN_INVITATIONS = 1024
 # TLS handshakes are rate-limited, because any host can request one without authentication. `TcpServer` separately
 # limits the duration and the number of all connections.
 MAX_HANDSHAKES_PER_SECOND = 50
-# Maximum number of connections that wait for the handshake rate limiter, in total and per host. Without the total limit
-# they could fill `TcpServer`, which would evict the oldest connection just as its turn came. The limit per host keeps
-# one busy host from locking out other hosts.
+# Maximum number of connections that may wait for a rate-limited TLS handshake, in total and per host. Without the total
+# limit, they could reach the TCP server's connection limit, and the oldest would be closed just before its handshake.
+# The limit per host keeps one busy host from locking out other hosts.
 MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
-# Each side reads at most this many bytes from a connection. A TLS handshake with post-quantum key shares needs about 2
-# KiB.
+# Maximum number of bytes that each side reads from a connection during the key exchange. A TLS handshake with
+# post-quantum key shares needs about 2 KiB.
 HANDSHAKE_BYTES = 16 * 1024
 _RETRY_SECONDS = 0.5
 _ACCEPTED = b"+"
@@ -81,7 +81,10 @@ class InvitationServer:
         self._waiting_hosts: list[str] = []
 
     def create_invitation(self, key: bytes, lifetime_s: float, uses: int | None) -> InvitationVoucher:
-        """Creates an invitation that lets up to `uses` machines fetch `key`. If `uses` is None, there is no limit."""
+        """Creates an invitation that lets up to `uses` machines fetch the cluster's encryption key.
+
+        If `uses` is None, any number of machines may fetch `key` until the invitation expires.
+        """
         self._drop_expired_or_used_up_invitations()
         if len(self._invitations) >= MAX_OPEN_INVITATIONS:
             raise Refused(
@@ -130,11 +133,10 @@ class InvitationServer:
         await tls.send_all(_ACCEPTED + key)
 
     def _exchange_secret_for_key(self, secret: bytes) -> bytes | None:
-        """Uses the invitation with this secret once, and returns the cluster key.
+        """Counts one use of the invitation with this secret, and returns the cluster's encryption key.
 
-        Returns None if no such invitation is open.
-
-        This method never awaits, so two machines cannot both take an invitation's last use.
+        Returns None if no open invitation has this secret. This method never awaits, so two machines cannot both take
+        an invitation's last use.
         """
         self._drop_expired_or_used_up_invitations()
         invitation = self._invitations.get(_sha256(secret))
@@ -220,7 +222,10 @@ async def _receive_exactly(stream: trio.abc.Stream, count: int) -> bytes:
 
 @attrs.define
 class _ByteLimitedStream(trio.abc.Stream):
-    """Wraps a stream, and fails reads beyond a total of `HANDSHAKE_BYTES`. OpenSSL accepts far larger handshakes."""
+    """Wraps a stream, and makes reads fail once a total of `HANDSHAKE_BYTES` has been received.
+
+    This bounds the size of a TLS handshake, for which OpenSSL's own limit is far larger.
+    """
 
     _stream: trio.abc.Stream
     _bytes_left: int = HANDSHAKE_BYTES

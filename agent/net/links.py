@@ -83,17 +83,20 @@ class LinkClassifier:
         local_links, links_by_host = await trio.to_thread.run_sync(
             _classify_local_and_remote_links, hosts, abandon_on_cancel=True
         )
-        if local_links != self._links_by_local_address or any(
+        has_changed = local_links != self._links_by_local_address or any(
             self._links_by_host.get(host) != link for host, link in links_by_host.items()
-        ):
-            self._links_by_local_address, self._links_by_host = local_links, links_by_host
+        )
+        if has_changed:
+            self._links_by_local_address = local_links
+            self._links_by_host = links_by_host
             on_change()
 
 
 def _classify_local_and_remote_links(hosts: Iterable[str]) -> tuple[Mapping[str, LinkKind], dict[str, LinkKind]]:
-    """Returns two maps to link kinds: one for this machine's VPN and Thunderbolt addresses, and one for `hosts`.
+    """Determines which local addresses, and which routes to `hosts`, use a VPN or a Thunderbolt cable.
 
-    If the machine has no such address, all links are ordinary, and both maps are empty.
+    Returns two maps: the link kind of each local VPN or Thunderbolt address, and the link kind of each host. Both maps
+    are empty if the machine has no VPN or Thunderbolt address.
     """
     local_links = vpn_and_thunderbolt_addresses()
     return local_links, {host: _classify_link_to_host(host, local_links) for host in hosts} if local_links else {}

@@ -45,8 +45,8 @@ MAX_ACCEPTS_PER_TURN = 16
 # Maximum total size of the requests and replies that all inbound connections may buffer. It bounds the memory that
 # hostile peers can use, and is enough for 16 simultaneous joins with messages of the largest size.
 MAX_BUFFERED_BYTES = 16 * MAX_FRAME_BYTES
-# Maximum size of one read from a socket. It bounds the memory that `MAX_BUFFERED_BYTES` does not count: each
-# connection's read in progress, and the reads that an evicted connection has not yet freed.
+# Maximum size of one read from a socket. This bounds the memory that escapes the server's total limit
+# (`MAX_BUFFERED_BYTES`): reads in progress, and data that a connection being closed has not yet freed.
 READ_BYTES = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 ACCEPT_RETRY_SECONDS = 0.1
@@ -62,11 +62,14 @@ async def _refuse_key_request(stream: trio.SocketStream, _source: Address) -> No
 
 
 def _ignore_byte_count(_count: int) -> None:
-    """Does nothing. Replies to this node's own requests are few, so their bytes count against no memory limit."""
+    """Serves as the no-op callback for counting received bytes.
+
+    Replies to this node's own requests are few, so they need no total memory limit.
+    """
 
 
 class _ServerFull(Exception):
-    """Raised when a connection would exceed the server's connection or memory limit, and no other can be evicted."""
+    """Raised when a connection would exceed the server's connection or memory limit, and no room can be made."""
 
 
 class FrameReadError(Exception):
@@ -98,14 +101,14 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
     max_reply_bytes: int = MAX_FRAME_BYTES,
     pool: ConnectionPool | None = None,
 ) -> Outcome:
-    """Sends `payload` as one length-prefixed message, and returns the reply's bytes or a value for the failure.
+    """Sends `payload` as one length-prefixed message, and returns the reply's bytes or an object for the failure.
 
     Returns `ConnectionRefused` if the connection is refused or breaks, or if the reply exceeds `max_reply_bytes`. That
     result also shows that the peer's machine is up. Returns `TimedOut` after `timeout_s`, or for any other OS error.
 
-    `scope_id` is the interface index for link-local addresses. `source` is the local IP address to connect from, if it
-    has the same family as `to`. Without it, the kernel might choose an address by which the peer does not know this
-    node.
+    `scope_id` is the interface index for link-local addresses. `source` is the local IP address to connect from, and is
+    used only if it has the same address family as `to`. Without `source`, the kernel might choose an address by which
+    the peer does not know this node.
 
     With `pool`, a request that fails on a reused connection is sent again, so the peer may receive it twice.
     """
@@ -138,7 +141,11 @@ async def accepts_connection(to: Address, timeout_s: float, scope_id: int, sourc
 async def _send_and_read_reply(
     stream: trio.SocketStream, payload: bytes, max_reply_bytes: int, pool: ConnectionPool | None, route: Hashable
 ) -> bytes:
-    """Sends one request and returns its reply. Then puts the connection into `pool` if it succeeded, or closes it."""
+    """Sends one request over `stream`, and returns the reply.
+
+    After a successful exchange, the connection is put into `pool` for reuse. After a failure, or without a pool, the
+    connection is closed.
+    """
     reply = None
     try:
         with closed_in_children(stream.socket.fileno()):
@@ -360,21 +367,24 @@ class TcpServer:
         while self.buffered_bytes > MAX_BUFFERED_BYTES:
             self._evict_idle_connection(connection, lambda connection: connection.buffered_bytes)
 
-    def _evict_idle_connection(self, newcomer: _InboundConnection, weigh: Callable[[_InboundConnection], int]) -> None:
-        """Closes one idle connection to make space for `newcomer`. Any connection not being answered counts as idle.
+    def _evict_idle_connection(
+        self, newcomer: _InboundConnection, resource_usage_of: Callable[[_InboundConnection], int]
+    ) -> None:
+        """Closes one idle connection to make room for `newcomer`.
 
-        `weigh` returns how much of the scarce resource a connection uses. The victim comes from the host that uses the
-        most in total. It is that host's heaviest connection, and the oldest in case of a tie.
+        A connection counts as idle unless the server is answering its request. `resource_usage_of` returns how much of
+        the scarce resource (memory, or one connection) a connection uses. The server picks the host that uses the most
+        in total, and closes that host's heaviest idle connection. In a tie, it closes the oldest connection.
 
         Raises:
-            _ServerFull: no other connection is idle, or `newcomer` itself would be the first choice for eviction.
+            _ServerFull: no other connection is idle, or `newcomer` ranks above all idle connections for eviction.
         """
         usage_by_host: Counter[str] = Counter()
         for connection in self._connections:
-            usage_by_host[connection.host] += weigh(connection)
+            usage_by_host[connection.host] += resource_usage_of(connection)
 
         def eviction_rank(connection: _InboundConnection) -> tuple[int, int]:
-            return usage_by_host[connection.host], weigh(connection)
+            return usage_by_host[connection.host], resource_usage_of(connection)
 
         idle_connections = [
             connection

@@ -62,7 +62,8 @@ class TimerHeap:
     def choose_coalesced_deadline(self, delay: float) -> float:
         """Returns a wake-up time about `delay` seconds from now, which coincides with an existing timer if possible.
 
-        A timer is used if it is within 25 % of `delay`. Waking up once for both saves CPU time.
+        The result differs from the requested time by at most 25 % of `delay`. Sharing a wake-up with a timer saves CPU
+        time.
         """
         now = trio.current_time()
         low, high = now + 0.75 * delay, now + 1.25 * delay

@@ -27,15 +27,15 @@ MAX_DATAGRAMS_PER_TURN = 64
 RECEIVE_BYTES = 2048
 # Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
 RECEIVE_BUFFER = 1 << 20
-# Size of the kernel's send buffer in bytes. Datagrams to powered-off machines stay in the buffer until ARP gives up, so
-# it must be large enough to hold those and still take failure-detection pings.
+# Size of the kernel's send buffer in bytes. Datagrams to powered-off machines stay in the buffer until ARP gives up,
+# and must leave room for failure-detection pings.
 SEND_BUFFER = 1 << 20
 # Maximum number of stale datagrams to discard at once, so that a flood cannot keep the discarding loop running. It is
 # more than the receive buffer can hold.
 MAX_DISCARDED_DATAGRAMS = 1 << 14
-# Length of the TCP listen backlog, which must be enough for many nodes joining at once. If the agent hangs, each
-# supervisor that runs with `--stop-first` also connects up to 90 times to check that the machine is up. A full backlog
-# would make the machine look down.
+# Length of the TCP listen backlog, which must be enough for many nodes joining at once. It must also hold up to 90
+# connections from each `shoal supervise --stop-first` process, which checks in this way that a machine with a hung
+# agent is still up. A full backlog would make the machine look down.
 BACKLOG = 1024
 # Number of attempts to find a port that is free for both UDP and TCP, if port 0 is requested.
 FREE_PORT_ATTEMPTS = 16
