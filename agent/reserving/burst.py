@@ -8,7 +8,7 @@ request joins a wait group, it searches for a free node, in three steps:
     1. Admission   Requests start in order of arrival, as long as the local view of the cluster shows capacity for all
                    of them. If a wait group exists and is not about to empty, the request joins that group instead.
     2. Search      Up to `_MAX_CONCURRENT_SEARCHES` searches run at once. The module `stalls` steers them away from
-       unresponsive nodes.
+                   unresponsive nodes.
     3. Commit      A request withholds its result until all older requests have left the burst. If an older request
                    has had to join the wait group, this request releases its claim and joins the group too.
 
@@ -188,8 +188,8 @@ class SearchBurst:
 
         If one of the claims has ended or its node does not answer, releases all the claims and returns None.
         """
-        async with self._node_client.release_on_failure(request.caller) as kept:
-            kept.extend(outcome.claims)
+        async with self._node_client.release_on_failure(request.caller) as claims_to_release:
+            claims_to_release.extend(outcome.claims)
             claims = await ClaimSearch(self._node_client, request).confirm_claims(outcome.claims, outcome.parts)
         if not claims:
             await self._node_client.release_claims(outcome.claims, request.caller)

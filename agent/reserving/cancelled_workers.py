@@ -67,9 +67,10 @@ class NeededCapacity(NamedTuple):
     shape: GroupShape = ONE_COPY
 
     def blocking_workers(self, stopping_workers: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the cancelled workers on the nodes where the request would fit once those workers have stopped.
+        """Returns the cancelled workers that are in the way of a refused request.
 
-        Returns [] if the request would not fit even after all the cancelled workers have stopped.
+        These are the workers on each node that, without its cancelled workers, could grant at least one of the
+        request's claims. Returns [] if the request would not fit even after all the cancelled workers have stopped.
         """
         capacity: list[CopiesOnNode] = []
         blockers: list[StoppingWorker] = []
@@ -143,7 +144,10 @@ class CancelledWorkers:
         return result, blockers
 
     async def _wait_until_any_worker_stops(self, workers: Sequence[StoppingWorker], caller: Caller) -> bool:
-        """Waits until one of these workers has stopped. Returns False if the time to wait for all of them runs out."""
+        """Waits until one of the cancelled `workers` has stopped, and returns True.
+
+        Returns False if the time to wait has run out for every worker.
+        """
         with trio.move_on_at(max((worker.until for worker in workers), default=-math.inf)):
             while not any(worker.has_ended for worker in workers):
                 for node_id in {worker.claim["node_id"] for worker in workers} - self._polled_node_ids:

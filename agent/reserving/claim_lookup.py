@@ -74,16 +74,14 @@ async def fetch_wait_queues(node_client: NodeClient, caller: Caller) -> NodeAnsw
 
 async def nodes_to_search_for_claim(node_client: NodeClient, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
-    view, ids = (
-        node_client.agent.view,
-        [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))],
-    )
+    view = node_client.agent.view
+    node_ids = [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))]
     if len(view) > _MAX_CLUSTER_SIZE_TO_ASK_ALL:
         # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues: the `holder`
         # field of each entry is the id of that agent.
-        tickets = await fetch_wait_queues(node_client, caller)
-        ids += (row.get("holder", "") for answer in tickets.answers for row in answer.get("waiters", ()))
-    return list(filter(None, map(view.get, dict.fromkeys(ids))))
+        wait_queues = await fetch_wait_queues(node_client, caller)
+        node_ids += (entry.get("holder", "") for answer in wait_queues.answers for entry in answer.get("waiters", ()))
+    return list(filter(None, map(view.get, dict.fromkeys(node_ids))))
 
 
 def _gossip_shows_claims_or_waiters(node: NodeRecord) -> bool:
@@ -141,8 +139,8 @@ async def find_claims(
     waiters = [waiter for answer in replies.answers for waiter in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in replies.answers)
 
-    # If a claim with this id has ended, a program probably means the ended claim, and not another user's claim
-    # elsewhere.
+    # If a claim with this id has ended, a program that passes the id probably means the ended claim. Ignore other
+    # users' claims on other nodes in that case.
     skips_others = has_ended and match_mode is IdMatchMode.OF_PROGRAM
     entries = claims + waiters
     matches = _select_best_id_matches(node_client.agent, caller, entries, wanted_id, skips_others=skips_others)

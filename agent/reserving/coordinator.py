@@ -108,7 +108,7 @@ class ClaimCoordinator:
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
         """The requests that are searching for a node before they resort to the wait queue.
 
-        Each value holds one set of identical requests.
+        Each value holds one set of identical requests, and is stored under their `wait_group_key`.
         """
         self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
@@ -220,9 +220,9 @@ class ClaimCoordinator:
         Nothing is claimed. A request for a single claim is not checked.
         """
         await self.wait_for_discovery()
-        return (
-            await ClaimSearch(self.node_client, request).check_group_fits() if request.copies > 1 else ReserveOutcome()
-        )
+        if request.copies > 1:
+            return await ClaimSearch(self.node_client, request).check_group_fits()
+        return ReserveOutcome()
 
     async def _determine_wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
@@ -341,7 +341,8 @@ class ClaimCoordinator:
         If this agent has just started and finds no node to ask, a request that will not wait for capacity searches a
         second time, after the agent has had time to discover the other nodes.
         """
-        search, key = ClaimSearch(self.node_client, request, driver_wait), (request.caller.uid, request.claim_id)
+        search = ClaimSearch(self.node_client, request, driver_wait)
+        key = (request.caller.uid, request.claim_id)
         outcome = await self._search_until_deadline(search, key, driver_wait)
         if not (outcome.claims or outcome.refusals or waits) and self.is_discovering_nodes:
             await self.wait_for_discovery()
@@ -378,11 +379,13 @@ class ClaimCoordinator:
         replies = await call_nodes(
             self.node_client, nodes_with_claims(self.node_client), "claims", request.caller, claim_id=request.claim_id
         )
+        # The field `holder` is the id of the agent through which a claim was requested.
         own_claim_keys = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
-        rows = (row for answer in replies.answers for row in answer["claims"] if not is_claim_stopping(row))
-        await self.node_client.release_claims(
-            [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own_claim_keys], request.caller
-        )
+        claims = (claim for answer in replies.answers for claim in answer["claims"] if not is_claim_stopping(claim))
+        undelivered = [
+            claim for claim in claims if (claim["claim_id"], claim["holder"], claim["uid"]) in own_claim_keys
+        ]
+        await self.node_client.release_claims(undelivered, request.caller)
 
     async def _search_until_deadline(
         self, search: ClaimSearch, uid_and_claim_id: tuple[int, str], driver_wait: SlowDriverWait

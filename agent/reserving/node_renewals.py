@@ -79,7 +79,7 @@ class ScheduledLease:
 
     @property
     def deadline(self) -> float:
-        """The deadline by which this lease's next renewal is ordered among the calls to the node, earliest first."""
+        """The time that gives this lease's next renewal its priority. Queued calls start earliest deadline first."""
         if self.is_signalled:
             return -math.inf
         return self.due_at if self.awaits_first_renewal else self.expires_at

@@ -107,7 +107,7 @@ class NodeClient:
         self._watched_calls: dict[trio.CancelScope, tuple[str, float]] = {}
         """For each running `cancel_if_suspected` block: the id of its node, and when to check that node next."""
         self._is_watching = False
-        """True while the background task runs that cancels calls to nodes which gossip no longer reports as alive."""
+        """True while a background task is checking whether the nodes that are being called are still alive."""
 
     def user_request_queue(self, caller: Caller, node_id: str) -> UserRequestQueue:
         """Returns the queue that limits how many of this user's new requests for resources run at once.
@@ -116,13 +116,15 @@ class NodeClient:
         separate queue, so that a node that hangs does not delay requests for other nodes.
         """
         if (queue := self._user_request_queues.get((caller.uid, node_id))) is None:
-            queue = self._user_request_queues[caller.uid, node_id] = UserRequestQueue(
-                partial(self._new_requests_paused_until, node_id)
-            )
+            paused_until = partial(self._new_requests_paused_until, node_id)
+            queue = self._user_request_queues[caller.uid, node_id] = UserRequestQueue(paused_until)
         return queue
 
     def _new_requests_paused_until(self, node_id: str) -> float:
-        """Returns the time until which new requests for the node must wait, because it or this agent is overloaded."""
+        """Returns the time until which new requests for a node's resources are paused.
+
+        Requests are paused while that node or this agent is overloaded.
+        """
         return max(self.overloaded_until, self.node_overloaded_until.get(node_id, -math.inf))
 
     def node_call_queue(self, node_id: str) -> NodeCallQueue:
@@ -346,9 +348,9 @@ class NodeClient:
         skipped.
         """
         refreshable_nodes = [node for node in nodes if not node.is_basic]
-        return await self.refresher.refresh(
-            refreshable_nodes, self.refresher.rounds_begun if since_round is None else since_round
-        )
+        if since_round is None:
+            since_round = self.refresher.rounds_begun
+        return await self.refresher.refresh(refreshable_nodes, since_round)
 
     async def probe_node(self, node_id: str) -> None:
         """Makes a node measure its current usage, without claiming anything. Raises the same errors as `call_node`."""
@@ -413,8 +415,9 @@ def _parse_queue_status_of_release_0_2(answer: Answer, copies: int) -> TicketSta
 
     A node with shoal 0.2 says whether capacity will become free, but not when.
     """
-    ahead, has_turn = answer.get("ahead"), answer.get("turn") is True
+    ahead = answer.get("ahead")
     ahead = ahead if type(ahead) is int else 0
+    has_turn = answer.get("turn") is True
     return TicketStatus(
         grantable=copies if has_turn else 0,
         starts=(ForecastStart(0.0, copies, is_certain=False),) if answer.get("hopeful") is True else (),
@@ -426,11 +429,9 @@ def _parse_queue_status_of_release_0_2(answer: Answer, copies: int) -> TicketSta
 
 def with_default_memory(request: ReserveRequest, demand: Demand) -> Demand:
     """Returns `demand`, with the request's default amount of memory filled in if `demand` specifies no memory."""
-    return (
-        demand
-        if demand.memory_mb or not request.default_memory_mb
-        else attrs.evolve(demand, memory_mb=request.default_memory_mb)
-    )
+    if demand.memory_mb or not request.default_memory_mb:
+        return demand
+    return attrs.evolve(demand, memory_mb=request.default_memory_mb)
 
 
 @trio.lowlevel.enable_ki_protection
@@ -439,7 +440,8 @@ async def run_concurrently(
 ) -> list[_Result | ShoalError]:
     """Runs `call` for all items concurrently. Returns each result or error, in the order of the items."""
     items = list(items)
-    if len(items) == 1:  # a single item is the usual case, and needs no extra task
+    if len(items) == 1:
+        # A single item is the usual case, and needs no extra task.
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             return [await call(items[0])]

@@ -46,8 +46,8 @@ SearchOnce = Callable[[ReserveRequest], Awaitable[ReserveOutcome | None]]
 class _WatchedSearch:
     """One attempt to find nodes for a request.
 
-    `left` holds the ids of the nodes that the request has given up on, in any attempt, because they answered too
-    slowly.
+    `abandoned_node_ids` holds the nodes that the request has given up on, in any attempt, because those nodes answered
+    too slowly.
     """
 
     request: ReserveRequest
@@ -113,10 +113,9 @@ class StalledSearchWatchdog:
 
     def cause_of_delay(self) -> str:
         """Says why a request has timed out: certain nodes did not answer, or identical requests were ahead of it."""
-        stalled = self._avoided_node_ids | {
-            search.watch.node_id for search in self._searches if search.watch.is_stalled
-        }
-        names = sorted(node.name for node in map(self._node_client.agent.view.get, stalled) if node is not None)
+        stalled_ids = {search.watch.node_id for search in self._searches if search.watch.is_stalled}
+        slow_nodes = map(self._node_client.agent.view.get, self._avoided_node_ids | stalled_ids)
+        names = sorted(node.name for node in slow_nodes if node is not None)
         if names:
             return f"{join_truncated(names[:MAX_SILENT_NODES_SHOWN], len(names))} did not answer"
         return "earlier requests for the same were ahead"
@@ -166,10 +165,10 @@ class StalledSearchWatchdog:
             free_nodes = decision.ranking.candidates
             return any(is_alive(node.record) and node.node_id not in slow_node_ids for node in free_nodes)
 
+        if request.named_node is not None:
+            return False
         try:
-            return request.named_node is None and await ClaimSearch(self._node_client, request).place_task(
-                should_abandon
-            )
+            return await ClaimSearch(self._node_client, request).place_task(should_abandon)
         except ShoalError:
             # Ignore the error here, because the request's own search will report it to the caller.
             return False

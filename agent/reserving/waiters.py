@@ -67,19 +67,16 @@ class WaiterList:
     def shortest_time_limit(self) -> float:
         if self._cached_shortest_limit is None:
             self._cached_shortest_limit = min(self._time_limit_counts, default=math.inf)
-        return (
-            self._cached_shortest_limit
-            if self._placeholder is None
-            else min(self._cached_shortest_limit, self._placeholder.limit)
-        )
+        if self._placeholder is None:
+            return self._cached_shortest_limit
+        return min(self._cached_shortest_limit, self._placeholder.limit)
 
     def add(self, waiter: Waiter) -> None:
         insort(self._waiters, waiter, key=lambda queued: queued.since)
         self._time_limit_counts[waiter.limit] += 1
         self._tasks += waiter.tasks
-        self._cached_shortest_limit = (
-            None if self._cached_shortest_limit is None else min(self._cached_shortest_limit, waiter.limit)
-        )
+        if self._cached_shortest_limit is not None:
+            self._cached_shortest_limit = min(self._cached_shortest_limit, waiter.limit)
         # Drop the placeholder if the new request looks like the request for which the placeholder was keeping a place.
         if waiter.tasks > 1 or (self._placeholder is not None and self._placeholder.tasks == 1):
             self.expire_placeholder(math.inf)
@@ -90,9 +87,8 @@ class WaiterList:
         self._time_limit_counts[waiter.limit] -= 1
         if not self._time_limit_counts[waiter.limit]:
             del self._time_limit_counts[waiter.limit]
-            self._cached_shortest_limit = (
-                None if waiter.limit == self._cached_shortest_limit else self._cached_shortest_limit
-            )
+            if waiter.limit == self._cached_shortest_limit:
+                self._cached_shortest_limit = None
 
     def keep_place_for_next_task(self, granted_waiter: Waiter, now: float) -> None:
         """Briefly keeps the queue position of a granted request's caller, if that caller has more tasks to request."""

@@ -36,11 +36,12 @@ def group_waiters_by_job(waiters: Iterable[WaitingRequest]) -> list[tuple[Waitin
 
     Grouping the requests first saves building many listing rows that would only be merged afterwards.
     """
-    found: dict[object, tuple[WaitingRequest, int]] = {}
+    groups: dict[object, tuple[WaitingRequest, int]] = {}
     for waiter in waiters:
-        oldest, count = found.get(key := (waiter.wait_group_id, _job_array_id(waiter.job)), (waiter, 0))
-        found[key] = oldest, count + waiter.tasks
-    return list(found.values())
+        key = (waiter.wait_group_id, _job_array_id(waiter.job))
+        oldest, task_count = groups.get(key, (waiter, 0))
+        groups[key] = oldest, task_count + waiter.tasks
+    return list(groups.values())
 
 
 def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
