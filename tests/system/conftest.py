@@ -103,7 +103,7 @@ class AgentProcess:
         self.state = directory / f"{name}.state"
         self.log = directory / f"{name}.log"
         self.process = None
-        # This is the last process whose start-up `wait_for_start` has waited for.
+        # Remember the last process that `wait_for_start` has waited for, so that each process is waited for only once.
         self._awaited = None
         self.configure(settings)
 
@@ -332,9 +332,8 @@ def agents(directory, request):
     def make_agent(name, **settings):
         agent = agents_by_name[name] = AgentProcess(directory, name, settings)
         # Start the agent by a fast fork, unless this test file needs a normally started process.
-        agent.may_fork = request.path.parent.name in FORKING_FOLDERS and not any(
-            map(request.path.match, NOT_FORKING_FILES)
-        )
+        is_in_forking_folder = request.path.parent.name in FORKING_FOLDERS
+        agent.may_fork = is_in_forking_folder and not any(map(request.path.match, NOT_FORKING_FILES))
         return agent
 
     yield make_agent
@@ -449,10 +448,11 @@ def debian_package():
     import pages
 
     root = Path(__file__).parents[2]
-    (block,) = pages.left_to("tests/system/debian/test_package.py", "docs/start/install.md")
-    build = ["sh", "-c", block.commands[0]]
+    (code_block,) = pages.left_to("tests/system/debian/test_package.py", "docs/start/install.md")
+    build = ["sh", "-c", code_block.commands[0]]
     done = subprocess.run(build, cwd=root, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stderr
+    # The package's path is the last quoted text in the build's output.
     return root / done.stdout.split("'")[-2]
 
 

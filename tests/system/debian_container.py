@@ -60,31 +60,17 @@ class Container:
 
     def run(self, *words, check=True):
         """Runs a command in the container, and returns its standard output. With `check`, the command must succeed."""
-        done = subprocess.run(
-            [
-                "nsenter",
-                "-t",
-                str(self.leader),
-                "-a",
-                "env",
-                "-i",
-                CONTAINER_PATH,
-                "DEBIAN_FRONTEND=noninteractive",
-                *words,
-            ],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=300,
-        )
+        enter_container = ["nsenter", "-t", str(self.leader), "-a"]
+        set_environment = ["env", "-i", CONTAINER_PATH, "DEBIAN_FRONTEND=noninteractive"]
+        command = [*enter_container, *set_environment, *words]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
         assert not check or done.returncode == 0, done.stdout + done.stderr + self.log()
         return done.stdout
 
     def typed(self, *lines):
-        """Runs shell commands in one shell in the container, and returns their output.
+        """Runs `lines` as commands of one shell in the container, and returns their output. Every line must succeed.
 
-        The lines are joined with `&&`, so a failing line fails the test, even if only the first part of an `a && b`
-        fails.
+        The lines are joined with `&&`, because `sh -e` would ignore a failure of `a` in a line of the form `a && b`.
         """
         return self.run("sh", "-c", " &&\n".join((SUDO, *lines)))
 
@@ -125,7 +111,7 @@ def booted(tree, log, *options):
     # Stop the container with SIGKILL. Its files are discarded, so its services need no orderly shutdown.
     command.append("--kill-signal=SIGKILL")
     options = options or ("--private-network",)
-    with log.open("wb") as output, _own_cgroup() as enter:
+    with log.open("wb") as output, _temporary_cgroup() as enter:
         process = subprocess.Popen(
             [*enter, *command, *FLAGS, *options],
             stdin=subprocess.DEVNULL,
@@ -146,7 +132,7 @@ def booted(tree, log, *options):
 
 
 @contextlib.contextmanager
-def _own_cgroup():
+def _temporary_cgroup():
     """Creates a child of this process's cgroup, and yields a command prefix that runs a command in that child.
 
     Each container needs its own cgroup. Otherwise its systemd would mistake the processes of a unit in another

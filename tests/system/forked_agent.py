@@ -31,7 +31,7 @@ def _enter_network_namespace(namespace):
     subprocess.run(["sh", "-ec", "mount --make-rslave /; umount -l /sys; mount -t sysfs none /sys"], check=True)
 
 
-def _run(arguments, log, variables, namespace):
+def _run_cli_in_fork(arguments, log, variables, namespace):
     """Runs the shoal CLI in the forked process, with the environment `variables` and its output appended to `log`."""
     os.environ.clear()
     os.environ.update(variables)
@@ -53,7 +53,7 @@ class ForkedAgent:
 
     def __init__(self, arguments, log, variables, namespace):
         log.touch()
-        self._process = FORKS.Process(target=_run, args=(arguments, log, variables, namespace))
+        self._process = FORKS.Process(target=_run_cli_in_fork, args=(arguments, log, variables, namespace))
         self._process.start()
         self.pid = self._process.pid
 

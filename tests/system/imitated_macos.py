@@ -63,6 +63,7 @@ def override_for_shoal(module, values):
 def fail_if_missing_on_macos(path):
     """Raises FileNotFoundError if shoal's code is accessing a path that macOS lacks, such as one in /proc."""
     if isinstance(path, str | bytes | os.PathLike) and f"{os.fsdecode(path)}/".startswith(MISSING):
+        # Find the code that made the access, by skipping the stack frames of the standard library and this module.
         frame = sys._getframe()
         while frame and (package(frame) in sys.stdlib_module_names or package(frame) == __name__):
             frame = frame.f_back
@@ -77,6 +78,7 @@ def with_linux_paths_hidden(function):
         fail_if_missing_on_macos(path)
         return function(path, *rest, **more)
 
+    # Add the wrapper to the sets in which `os` lists the functions that accept `dir_fd` and similar arguments.
     for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if function in abilities:
             abilities.add(call)
@@ -111,5 +113,5 @@ os.stat, os.lstat, os.readlink = map(with_linux_paths_hidden, (os.stat, os.lstat
 UNAME = os.uname_result(("Darwin", "Laboratory-MacBook-Pro.local", "24.4.0", "", "arm64"))
 os.uname = lambda: UNAME
 override_for_shoal(sys, {"platform": "darwin"})
-for each, names in LINUX_ONLY.items():
-    override_for_shoal(each, dict.fromkeys(names.split()))
+for patched_module, names in LINUX_ONLY.items():
+    override_for_shoal(patched_module, dict.fromkeys(names.split()))

@@ -42,9 +42,8 @@ def why_not():
 class Host:
     """A host of the virtual network: a network namespace with one interface.
 
-    `number` is the last part of its addresses.
-
-    Put the attribute `within` before a command to run the command on this host.
+    `number` is the last part of the host's IP addresses. The attribute `within` is a command prefix that runs a command
+    on this host.
     """
 
     def __init__(self, name, namespace, number):
@@ -79,7 +78,9 @@ class Network:
             undo.callback(self.remove)
             switch = self._add_namespace(SWITCH)
             self._ip(switch, "link add bridge0 type bridge mcast_snooping 0", "link set bridge0 up")
-            self._nft("add table bridge lab; add chain bridge lab way { type filter hook forward priority 0; }")
+            self._run_nft_on_switch(
+                "add table bridge lab; add chain bridge lab way { type filter hook forward priority 0; }"
+            )
             undo.pop_all()
         return self
 
@@ -130,7 +131,7 @@ class Network:
         self._ip(self.switch, *(f"link set {name} nomaster" for name in (one, other)))
         line = sys.executable, Path(__file__).with_name("delay_line.py"), str(seconds), one, other
         try:
-            with subprocess.Popen([*self._at_switch, *line], stdin=subprocess.PIPE):
+            with subprocess.Popen([*self._switch_command_prefix, *line], stdin=subprocess.PIPE):
                 yield
         finally:
             self._ip(self.switch, *(f"link set {name} master bridge0" for name in (one, other)))
@@ -161,16 +162,16 @@ class Network:
 
         create_chain = "add table inet lab; add chain inet lab come { type filter hook input priority 0; }\n"
         add_rules = "".join(f"add rule inet lab come {rule}\n" for rule in rules)
-        _run([*host.within, "nft", "-f", "-"], f"{create_chain}flush chain inet lab come\n{add_rules}")
+        _run_checked([*host.within, "nft", "-f", "-"], f"{create_chain}flush chain inet lab come\n{add_rules}")
         if tracking:
             # Make conntrack forget a UDP flow after 1 s instead of the usual 30 s. This imitates a large cluster,
             # where more than 30 s pass between the packets of any two nodes.
             for name in ("udp_timeout", "udp_timeout_stream"):
-                _run([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
+                _run_checked([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
 
     def rejected(self, host):
         """Returns the number of packets that the firewall of `host` has rejected."""
-        listed = _run([*host.within, "nft", "list", "chain", "inet", "lab", "come"])
+        listed = _run_checked([*host.within, "nft", "list", "chain", "inet", "lab", "come"])
         return sum(int(count) for count in re.findall(r"counter packets (\d+)", listed))
 
     def plug(self, host, *, connected):
@@ -192,28 +193,30 @@ class Network:
 
         Tests assert that the number is positive, to prove that the injected fault really occurred.
         """
-        listed = _run([*self._at_switch, "nft", "list", "chain", "bridge", "lab", "way"])
+        listed = _run_checked([*self._switch_command_prefix, "nft", "list", "chain", "bridge", "lab", "way"])
         return sum(int(count) for count in re.findall(r"counter packets (\d+)", listed))
 
     def drop_where(self, *rules):
         """Atomically replaces all rules of the switch with these nftables rules."""
-        self._nft("flush chain bridge lab way\n" + "".join(f"add rule bridge lab way {rule}\n" for rule in rules))
+        self._run_nft_on_switch(
+            "flush chain bridge lab way\n" + "".join(f"add rule bridge lab way {rule}\n" for rule in rules)
+        )
 
     def _add_namespace(self, name):
         namespace = f"{self._prefix}-{name}"
-        _run(["ip", "netns", "add", namespace])
+        _run_checked(["ip", "netns", "add", namespace])
         self._made.append(namespace)
         return namespace
 
     def _ip(self, namespace, *lines):
         """Runs each of `lines` as a command of ip(8) in this network namespace."""
-        _run(["ip", "-netns", namespace, "-batch", "-"], "\n".join(lines))
+        _run_checked(["ip", "-netns", namespace, "-batch", "-"], "\n".join(lines))
 
-    def _nft(self, text):
-        _run([*self._at_switch, "nft", "-f", "-"], text)
+    def _run_nft_on_switch(self, text):
+        _run_checked([*self._switch_command_prefix, "nft", "-f", "-"], text)
 
     @property
-    def _at_switch(self):
+    def _switch_command_prefix(self):
         return ("ip", "netns", "exec", self.switch)
 
 
@@ -223,7 +226,7 @@ def _rule_between_hosts(some, others, verdict):
     return f"iifname {{ {sources} }} oifname {{ {targets} }} {verdict}"
 
 
-def _run(command, text=""):
+def _run_checked(command, text=""):
     done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(command)}:\n{text}\n{done.stderr}"
     return done.stdout

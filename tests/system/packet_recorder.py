@@ -81,11 +81,11 @@ class Recorder:
         while not self._stopping.is_set():
             if select.select([self._sock], [], [], 0.1)[0]:
                 frame, (_, _, kind, *_) = self._sock.recvfrom(_FRAME_BYTES)
-                if kind == _OUTGOING and _is_gossip(frame):
+                if kind == _OUTGOING and _is_gossip_datagram(frame):
                     self.frames.append(frame)
 
 
-def _is_gossip(frame):
+def _is_gossip_datagram(frame):
     """Returns whether an Ethernet frame holds a UDP datagram to the gossip port, in an IPv4 packet without options."""
     is_udp = frame[12:14] == b"\x08\x00" and frame[_ETHERNET] == 0x45 and frame[_ETHERNET + 9] == socket.IPPROTO_UDP
     return is_udp and frame[_ETHERNET + _IP + 2 : _ETHERNET + _IP + 4] == PORT.to_bytes(2, "big")
@@ -97,14 +97,15 @@ def with_payload(frame, payload):
     The UDP checksum is omitted, which IPv4 allows.
     """
     ethernet, ip = frame[:_ETHERNET], bytearray(frame[_ETHERNET : _ETHERNET + _IP])
+    # Update the IP header's total length. Then recompute its checksum, with the checksum field set to zero.
     ip[2:4] = (_IP + _UDP + len(payload)).to_bytes(2, "big")
     ip[10:12] = bytes(2)
-    ip[10:12] = _checksum(ip).to_bytes(2, "big")
+    ip[10:12] = _ip_header_checksum(ip).to_bytes(2, "big")
     ports = frame[_ETHERNET + _IP : _ETHERNET + _IP + 4]
     return ethernet + ip + ports + (_UDP + len(payload)).to_bytes(2, "big") + bytes(2) + payload
 
 
-def _checksum(header):
+def _ip_header_checksum(header):
     total = sum(int.from_bytes(header[offset : offset + 2], "big") for offset in range(0, len(header), 2))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

@@ -23,7 +23,6 @@ KEYS = {
     "tokenizer.ggml.scores": [0.0] * len(TOKENS),
     "tokenizer.ggml.token_type": [UNKNOWN, CONTROL, CONTROL, *[BYTE] * 256, NORMAL],
 }
-# The one block adds nothing, and only the last token's row of the output matches the embeddings.
 # These matrices are all zero, so the model's single transformer block leaves the embeddings unchanged. In the output
 # matrix, only the row of the token "hello" is non-zero, so that token always wins.
 MATRICES = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
@@ -36,25 +35,33 @@ TENSORS = {
 UINT32, INT32, FLOAT32, STRING, ARRAY = 4, 5, 6, 8, 9
 
 
-def _encoded(value):
+def _encode_gguf_value(value):
     """Returns the GGUF type code of a metadata value, and the value encoded as bytes."""
     if isinstance(value, str):
         return STRING, struct.pack("<Q", len(value.encode())) + value.encode()
     if isinstance(value, list):
-        kind = INT32 if isinstance(value[0], int) else _encoded(value[0])[0]
-        return ARRAY, struct.pack("<IQ", kind, len(value)) + b"".join(_encoded(item)[1] for item in value)
+        kind = INT32 if isinstance(value[0], int) else _encode_gguf_value(value[0])[0]
+        return ARRAY, struct.pack("<IQ", kind, len(value)) + b"".join(_encode_gguf_value(item)[1] for item in value)
     return (FLOAT32, struct.pack("<f", value)) if isinstance(value, float) else (UINT32, struct.pack("<I", value))
 
 
 def write(path):
-    """Writes the model to the file `path`, and returns `path`."""
-    header, data = b"GGUF" + struct.pack("<IQQ", 3, len(TENSORS), len(KEYS)), b""
+    """Writes the tiny test model to `path` as a GGUF file, and returns `path`."""
+    # The header starts with the format version (3), the number of tensors and the number of metadata entries.
+    header = b"GGUF" + struct.pack("<IQQ", 3, len(TENSORS), len(KEYS))
     for key, value in KEYS.items():
-        kind, encoded = _encoded(value)
-        header += _encoded(key)[1] + struct.pack("<I", kind) + encoded
+        type_code, encoded = _encode_gguf_value(value)
+        header += _encode_gguf_value(key)[1] + struct.pack("<I", type_code) + encoded
+
+    # Describe each tensor in the header by its name, shape, element type (0 is float32) and offset in the data.
+    data = b""
     for name, numbers in TENSORS.items():
         shape = [WIDTH] if len(numbers) == WIDTH else [WIDTH, len(numbers) // WIDTH]
-        header += _encoded(f"{name}.weight")[1] + struct.pack(f"<I{len(shape)}QIQ", len(shape), *shape, 0, len(data))
+        header += _encode_gguf_value(f"{name}.weight")[1] + struct.pack(
+            f"<I{len(shape)}QIQ", len(shape), *shape, 0, len(data)
+        )
         data += struct.pack(f"<{len(numbers)}f", *numbers)
+
+    # Pad the header, because the tensor data must start at a multiple of 32 bytes.
     path.write_bytes(header + bytes(-len(header) % 32) + data)
     return path

@@ -44,7 +44,7 @@ current_case = contextvars.ContextVar("current", default="")
 
 
 async def suspend_at_step(name):
-    """Suspends the current call forever if its test case is to be interrupted at the step `name`.
+    """Suspends the current call forever if its test case asks for an interruption at the point called `name`.
 
     Each case is suspended only once, so a later call with the same claim id runs normally.
     """
@@ -55,7 +55,10 @@ async def suspend_at_step(name):
 
 
 def between_steps(function, before, after=None):
-    """Wraps an async function so that a call can be suspended at the steps named `before` and `after` it."""
+    """Wraps an async function so that the test can suspend a call just before or just after the function runs.
+
+    `before` and `after` are the names of those two points, such as "before-send". None means no suspension there.
+    """
 
     async def wrapped(*args, **named):
         await suspend_at_step(before)
@@ -117,7 +120,8 @@ def run_client(case):
 
     After a response, the process sleeps until it is killed. After a `ShoalError`, the process exits with code 0.
     """
-    name, gpu = case.split(":")[0], CASES.index(case)
+    name = case.split(":")[0]
+    gpu = CASES.index(case)
     arguments = {"renew": {"ttl_s": 2 * TTL}, "release": {}}.get(name, {"gpus": [gpu], "ttl_s": TTL})
     with contextlib.suppress(ShoalError), Client(FORWARDER, 60) as client, contextlib.ExitStack() as stack:
         answer = getattr(client, name)(case, node="two", **arguments)
@@ -158,12 +162,12 @@ def fences():
 
 def until(read, wanted):
     """Polls `read()` until it returns `wanted`, and ignores any `ShoalError` meanwhile. Fails after 45 s."""
-    deadline, found = time.monotonic() + 45, None
-    while found != wanted:
-        assert time.monotonic() < deadline, f"waited for {wanted}, found {found}"
+    deadline, actual = time.monotonic() + 45, None
+    while actual != wanted:
+        assert time.monotonic() < deadline, f"waited for {wanted}, found {actual}"
         time.sleep(0.005)
         with contextlib.suppress(ShoalError):
-            found = read()
+            actual = read()
 
 
 def wait_until_target_is_known(socket):
@@ -185,6 +189,7 @@ def expected_lease_in_ttls(case, victims):
     """
     name, step_name = case.split(":")
     if step_name in UNSENT:
+        # The call never arrived, so a claim exists only if the test made it beforehand, to be renewed or released.
         return int(name in ("renew", "release"))
     if victims == "client" and name in ("claim", "hold"):
         # The forwarding agent is still alive, and at once releases the claims of dead clients. Only a plain `claim`

@@ -150,7 +150,7 @@ def start_agent():
     return agent
 
 
-def kill_at(number, agent):
+def kill_at_step(number, agent):
     """Runs the call until the agent stops itself at step `number`, and then kills the agent, the client or both.
 
     Returns a running agent process (a new one if `agent` was killed), and whether the client survived and got a
@@ -211,7 +211,7 @@ def main():
         fence = claim("bystander", 0, ttl_s=2 * TTL)
         if CALL in ("renew", "release"):
             fence = claim("mine", 1)
-        agent, is_answered = kill_at(stop_at.value + 1, agent)
+        agent, is_answered = kill_at_step(stop_at.value + 1, agent)
         assert is_answered == (VICTIMS == "agent" and stopped_at.value == b"after the answer")
         check_owners(is_answered)
         check_nothing_leaked(fence)

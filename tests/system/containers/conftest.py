@@ -45,9 +45,7 @@ class Machine:
         return done.stdout.strip()
 
     def events(self, card):
-        """Returns the events, such as "started" or "saved", that `gpu_program.py` has logged for the GPU with index
-        `card`.
-        """
+        """Returns the events, such as "started" or "saved", that the test's job has logged on GPU number `card`."""
         path = self.folder / f"gpu-{card}.events"
         return path.read_text().split() if path.exists() else []
 

@@ -39,7 +39,7 @@ def train(*, saves):
 
 class Server(BaseHTTPRequestHandler):
     def do_GET(self):
-        """Responds with status 200. For the path /prompt, then keeps the connection open and computes for 25 s.
+        """Responds with status 200. If the path is /prompt, then keeps the connection open and uses the CPU for 25 s.
 
         If the test has created the file gpu-N.hang, the server first hangs for an hour, and ignores SIGTERM.
         """
@@ -52,8 +52,8 @@ class Server(BaseHTTPRequestHandler):
         self.end_headers()
         if self.path == "/prompt":
             note("asked")
-            # Use the CPU, but send nothing, for 25 s. shoal stops draining a server that has had neither traffic nor
-            # CPU use for 15 s, so only the CPU use keeps the drain waiting.
+            # Use the CPU, but send nothing, for 25 s. Before shoal stops a server, it waits for open requests, but
+            # gives up after 15 s with neither traffic nor CPU use. So only the CPU use keeps shoal waiting here.
             until = time.monotonic() + 25
             while time.monotonic() < until:
                 sum(range(1_000_000))

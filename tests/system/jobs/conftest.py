@@ -30,8 +30,8 @@ echo "Welcome to $1"
 cd /
 exec env -i PATH=/usr/bin:/bin HOME=/nowhere XDG_STATE_HOME="${XDG_STATE_HOME-}" sh -c "$2"
 """
-# This test job starts one child in its own process group and one child in a new session, as torchrun does. It prints
-# the three pids and its claim id, and then waits for a line of input.
+# This test job starts two children: one in the job's process group, and one in a new session, as torchrun does. The job
+# prints the three pids and its claim id, and then waits for a line of input.
 FAMILY = """
 import json, os, signal, subprocess, sys, time
 if "stubborn" in sys.argv:

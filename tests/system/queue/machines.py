@@ -62,11 +62,11 @@ def _mount_commands_to_expose_python():
     return "\n".join(commands)
 
 
-def _role(process):
+def _role_of_process(process):
     """Returns which part of shoal a process is: "agent", "queue" (the job queue), "runner" or "keeper".
 
-    A runner is started on a node by ssh, and forks one keeper process for each job. For any other process, the result
-    is its name.
+    The job queue starts a runner on a node by ssh. The runner forks one keeper for each job, which holds the job's
+    claim and runs its command. For any other process, returns the process name.
     """
     arguments = process.cmdline()
     if "--run-queue" in arguments and arguments[0] != "/bin/sh":
@@ -112,6 +112,7 @@ class Machine:
             self.switches = Switches.from_buffer(mmap.mmap(file.fileno(), 0))
 
     def boot(self):
+        """Starts the machine's namespaces and sshd with a new boot id, connects its network, and starts its agent."""
         shutil.rmtree(self._own / "run", ignore_errors=True)
         (self._own / "run").mkdir()
         (self._own / "boot_id").write_text(f"{uuid.uuid4()}\n")
@@ -200,13 +201,16 @@ class Machine:
 
         `role` is a part of shoal ("agent", "queue", "runner" or "keeper"), or a process name such as "ssh".
         """
-        namespace, found = Path(f"/proc/{self._first.pid}/ns/pid").readlink(), []
+        pid_namespace = Path(f"/proc/{self._first.pid}/ns/pid").readlink()
+        matching = []
         for process in map(_process_or_none, psutil.pids()):
             with contextlib.suppress(psutil.Error, OSError):
-                is_here = process and Path(f"/proc/{process.pid}/ns/pid").readlink() == namespace
-                if is_here and (_role(process) == role if role else process.uids().real in USERS.values()):
-                    found.append(process)
-        return found
+                is_on_machine = process and Path(f"/proc/{process.pid}/ns/pid").readlink() == pid_namespace
+                if is_on_machine and (
+                    _role_of_process(process) == role if role else process.uids().real in USERS.values()
+                ):
+                    matching.append(process)
+        return matching
 
     def kill(self, role=None, choose=list):
         """Sends SIGKILL to processes of this machine, and returns the list of those processes.
@@ -214,11 +218,12 @@ class Machine:
         The candidates are the result of `self.processes(role)`. The function `choose` picks the victims from that list,
         by default all.
         """
-        found = self.processes(role)
-        for process in (chosen := found and choose(found)):
+        candidates = self.processes(role)
+        victims = candidates and choose(candidates)
+        for process in victims:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-        return chosen
+        return victims
 
     def limit_files(self, processes, size):
         """Sets the soft RLIMIT_FSIZE of these processes to `size`, a number of bytes or "unlimited".
@@ -228,6 +233,7 @@ class Machine:
         pids = {uid: [] for uid in USERS.values()}
         for process in processes:
             with contextlib.suppress(psutil.Error, OSError):
+                # The last number on the NSpid line is the process's pid inside the machine's pid namespace.
                 status = Path(f"/proc/{process.pid}/status").read_text()
                 pids[process.uids().real].append(status.partition("NSpid:")[2].partition("\n")[0].split()[-1])
         for user, uid in USERS.items():
@@ -264,7 +270,7 @@ class Site:
     def add_switches(self):
         """Enables fault injection on all machines, by compiling and preloading `faulty_libc.c`.
 
-        Call this before they boot.
+        Call this method before the machines boot.
         """
         library, source = self.directory / "faulty_libc.so", Path(__file__).with_name("faulty_libc.c")
         define = f'-DSWITCHES="{self.local}/switches"'
@@ -295,6 +301,7 @@ class Site:
         subprocess.run([PROGRAMS / "shoal", "keys", "gen", "--out", directory / "key"], check=True, capture_output=True)
 
     def _make_home(self, user):
+        """Creates a user's home directory, with ssh keys that let the user log in to every simulated machine."""
         keys = self.home(user) / ".ssh"
         keys.mkdir(parents=True)
         shutil.copy(self.directory / user, keys / "id_ed25519")
@@ -320,9 +327,9 @@ class Site:
         return [claim for machine in self.machines for claim in machine.call("claims")["claims"]]
 
     def crashes(self):
-        """Returns the first traceback in each agent log and job queue log, as one string.
+        """Returns the first traceback in each agent log and job queue log, joined into one string.
 
-        It is empty if nothing crashed.
+        The string is empty if nothing has crashed.
         """
         logs = [path.read_text() for path in self.directory.glob("home/*/.local/state/shoal/jobs/*/queue.log")]
         logs += [machine.logs() for machine in self.machines]

@@ -44,13 +44,14 @@ class RayGreeter:
 
 def start_ray(site):
     """Starts Ray on all simulated machines of `site`, and registers it with shoal. Runs in the test process."""
+    head = site.alpha.host.v4
     # Send Ray's output to a file, because its daemons would keep the test's pipe open.
-    head, logged = site.alpha.host.v4, ">ray.log 2>&1 || { cat ray.log; exit 1; }"
+    redirection = ">ray.log 2>&1 || { cat ray.log; exit 1; }"
     for machine in site.machines:
-        first = f"--head --include-dashboard=false --temp-dir {site.local}/ray"
-        role = first if machine is site.alpha else f"--address {head}:6379"
-        sizes = f"--num-cpus=1 --object-store-memory=100000000 --node-ip-address {machine.host.v4}"
-        machine.run(f"RAY_USAGE_STATS_ENABLED=0 RAY_AUTH_MODE=disabled ray start {role} {sizes} {logged}")
+        head_options = f"--head --include-dashboard=false --temp-dir {site.local}/ray"
+        role = head_options if machine is site.alpha else f"--address {head}:6379"
+        node_options = f"--num-cpus=1 --object-store-memory=100000000 --node-ip-address {machine.host.v4}"
+        machine.run(f"RAY_USAGE_STATS_ENABLED=0 RAY_AUTH_MODE=disabled ray start {role} {node_options} {redirection}")
     site.alpha.run(line(site, "ray", "join"))
 
 
@@ -76,6 +77,7 @@ def thespian_system(head):
 
 
 def join(kind, head):
+    """Registers a running "ray" or "thespian" system with shoal. `head` is the IP address of its head node."""
     if kind == "ray":
         connected_ray(head)
         from shoal.agent.integrations.ray import join
@@ -147,7 +149,8 @@ def call(kind, head):
     After each request, the JSON file `counts` holds the successes and failures for each node, and under "lost" the
     number of requests that no worker answered. `kind` and `head` select the type of the workers and their head node.
     """
-    ask, counts = make_request_function(kind, head), Counter()
+    ask = make_request_function(kind, head)
+    counts = Counter()
     with Client() as shoal:
         for key in itertools.cycle(map(str, range(20))):
             if Path("stop").exists():

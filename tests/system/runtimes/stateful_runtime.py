@@ -72,7 +72,7 @@ async def hold_claim(shoal, request):
     service, labels = request["publish"], request["labels"]
     is_handed_over = "claim" in request
     if is_handed_over and not request["is_hidden"]:
-        # Only in this branch is the actor already listed as a worker while it is still loading.
+        # The method `actor` lists the actor as a worker while it is still loading. The other methods do not.
         async with shoal.actor(service, NODE, request["claim"], handover=request["secret"], labels=labels) as actor:
             yield actor.claim, actor.ready
         return

@@ -13,7 +13,8 @@ import openai
 
 CLIENT = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0, timeout=90)
 # Each pair describes one client thread: the number of tokens per response, and whether the response is streamed. A
-# response of 60 tokens takes longer than the 2 s that shoal always waits between unpublishing a worker and stopping it.
+# response of 60 tokens takes longer than 2 s, which is shoal's usual wait between unpublishing a worker and stopping
+# it.
 CALLERS = [(3, False), (3, True), (60, False), (60, True)]
 stopping = threading.Event()
 

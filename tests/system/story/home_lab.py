@@ -166,8 +166,8 @@ class HomeLab:
     def stays(self, count, revision):
         """Waits for `count` ready workers of this revision, and asserts that the same workers are running 20 s later.
 
-        That is longer than the 10 s for which supervisors take no action after an agent starts. Returns a map from node
-        name to the worker's instance id.
+        The wait is that long because a supervisor may delay its actions for 10 s after its agent has started. Returns a
+        map from node name to the worker's instance id.
         """
         workers = self.settles(count, revision)
         time.sleep(20)
@@ -192,9 +192,9 @@ class HomeLab:
             callers = Callers(process, path, self.desk.eventually)
             callers.answering_models()
             yield callers
-        streams = sum(each.stream for each in callers.requests)
-        print(f"{len(callers.requests)} requests, {streams} of them streams; {len(callers.failed)} failed")
-        print(f"the longest took {max(each.ended - each.sent for each in callers.requests):.0f} s")
+        stream_count = sum(request.stream for request in callers.requests)
+        print(f"{len(callers.requests)} requests, {stream_count} of them streams; {len(callers.failed)} failed")
+        print(f"the longest took {max(request.ended - request.sent for request in callers.requests):.0f} s")
         assert process.returncode == 0
 
 
@@ -210,13 +210,14 @@ class Callers:
 
     @property
     def failed(self):
-        return [each for each in self.requests if each.error or not each.is_whole]
+        """The requests that ended with an error or with an incomplete response."""
+        return [request for request in self.requests if request.error or not request.is_whole]
 
     def answering_models(self):
         """Waits until ten new requests have finished, and returns the set of model names in their responses."""
         now = time.time()
-        self._eventually(lambda: sum(each.sent > now for each in self.requests) >= 10, "ten requests")
-        return {each.model for each in self.requests if each.sent > now}
+        self._eventually(lambda: sum(request.sent > now for request in self.requests) >= 10, "ten requests")
+        return {request.model for request in self.requests if request.sent > now}
 
     def ask_at_length(self, key):
         """Adds two clients that request long responses with the routing key `key`. One of the two clients streams.

@@ -25,8 +25,8 @@ WITHOUT_CLUSTER = ("docs/start/tutorial.md", "docs/reference/swactor-axis.md")
 LOOKS = re.compile(
     r"(sudo )?(shoal (jobs|logs|gpus|claims|workers|members|find|explain|place|show|doctor|keys$)|curl|cat)"
 )
-# A read-only command is retried for this many seconds. The shorter time applies with --write, where the output on the
-# page may be outdated and never appear, and after an example has failed.
+# A read-only command is retried for this many seconds. The shorter time applies after an example has failed. It also
+# applies with --write, because the output on the page may then be outdated and never appear.
 CATCH_UP_S, CATCH_UP_WRITING_S = 45, 12
 # These (pattern, placeholder) pairs mask the output that differs from run to run: ids, times, ephemeral ports, fencing
 # tokens, and a small program's peak memory. They also mask whether a job has already exited when `shoal cancel`
@@ -209,7 +209,8 @@ def run_pages(names, *, write=False, big=False):
     Each page starts with an empty home directory and an idle cluster.
     """
     manual_lab.set_up_machine()
-    has_cluster, failures = not set(names) <= set(WITHOUT_CLUSTER), []
+    has_cluster = not set(names) <= set(WITHOUT_CLUSTER)
+    failures = []
     if has_cluster:
         manual_lab.start_cluster()
     for index, page in enumerate(names):
@@ -225,6 +226,10 @@ def command(*words):
 
 
 def main(words):
+    """Runs the pages named in the command line arguments `words`, and returns the exit code.
+
+    The script first restarts itself in new namespaces, with the additional flag `--inside`.
+    """
     flags = [word for word in words if word.startswith("-")]
     names = [word for word in words if not word.startswith("-")]
     if "--inside" in flags:

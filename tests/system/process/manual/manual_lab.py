@@ -292,13 +292,21 @@ class Shell:
         self._unread = b""
 
     def run(self, command):
-        """Returns the exit code of a command, and the text that it leaves on the screen."""
+        """Runs a command in the shell, and returns its exit code and the text that it leaves on the screen."""
+        # Have the shell print a marker with the exit code after the command, and read up to that marker.
         self._bash.stdin.write(f'{{ {command}\n}} </dev/null; echo "<ended with $?>"\n'.encode())
         self._bash.stdin.flush()
-        while not (end := self._END.search(text := self._unread.decode(errors="replace"))):
+        while True:
+            text = self._unread.decode(errors="replace")
+            marker = self._END.search(text)
+            if marker:
+                break
             assert select.select([self._terminal], [], [], PATIENCE)[0], f"{command}\ndid not end, and printed:\n{text}"
             self._unread += os.read(self._terminal, 65536)
-        self._unread = text[end.end() :].encode()
-        lines = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", text[: end.start()]).replace(str(HOME), SHOWN_HOME).split("\n")
+        self._unread = text[marker.end() :].encode()
+
+        # Remove terminal escape sequences, and the parts of lines that were overwritten after a carriage return.
+        plain_text = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", text[: marker.start()])
+        lines = plain_text.replace(str(HOME), SHOWN_HOME).split("\n")
         screen = "\n".join(line.rstrip("\r").rpartition("\r")[2].rstrip() for line in lines)
-        return int(end[1]), screen.strip("\n")
+        return int(marker[1]), screen.strip("\n")
