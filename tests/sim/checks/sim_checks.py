@@ -118,6 +118,7 @@ class MemberTableChecker:
         self._look()
 
     def _look(self):
+        """Checks every entry and the size of each running node's member table, and schedules the next check."""
         cluster = self._cluster
         own_statuses = {m.node.identity.node_id: m.node._core.me.status for m in cluster.machines}
         for machine in cluster.running_machines():
@@ -147,7 +148,8 @@ class MemberTableChecker:
             has_higher_version = old_order[:3] < new_order[:3]
             require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
 
-        # No table may hold a higher version of a member's status than the member itself has issued.
+        # No table may hold a higher version of a member's status than the member has issued, unless the status is
+        # "left".
         own_status = own_statuses.get(entry.node_id)
         if own_status is not None and status.rank is not Rank.LEFT:
             version = (status.generation, status.incarnation)
@@ -251,7 +253,7 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     cluster.run(20.0)
     require_no_deaths(cluster, "P9 clock drift makes no node dead")
 
-    # Restart a node, because a node derives the version number of each new run from its wall clock.
+    # Restart a node whose wall clock is ten years off. A node derives the version number of each run from that clock.
     cluster.crash(1)
     cluster.run(0.2)
     cluster.restart(1)

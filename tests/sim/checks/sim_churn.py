@@ -38,7 +38,7 @@ def sizes(machine):
     return lengths
 
 
-def rows_are_bounded(cluster):
+def check_member_table_sizes(cluster):
     """Checks that no member table has more entries than there have been node ids in the cluster."""
     ids = len(cluster._index_of)
     for machine in cluster.running_machines():
@@ -67,11 +67,11 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
 
     _keep_disturbing_nodes(cluster, count, Random(seed), duration)
     cluster.run(duration / 2)
-    rows_are_bounded(cluster)
-    sizes_at_half_time = biggest(cluster)
+    check_member_table_sizes(cluster)
+    sizes_at_half_time = largest_collection_sizes(cluster)
     cluster.run(duration / 2)
-    rows_are_bounded(cluster)
-    return sizes_at_half_time, biggest(cluster), len(cluster._heap)
+    check_member_table_sizes(cluster)
+    return sizes_at_half_time, largest_collection_sizes(cluster), len(cluster._heap)
 
 
 def _keep_disturbing_nodes(cluster, count, rng, until):
@@ -93,13 +93,13 @@ def _keep_disturbing_nodes(cluster, count, rng, until):
         cluster.call_later(600.0 * rng.random(), _keep_disturbing_nodes, cluster, count, rng, until)
 
 
-def biggest(cluster):
+def largest_collection_sizes(cluster):
     """Returns the largest size that each internal collection has on any running node, by the collection's name."""
-    found = Counter()
+    largest_sizes = Counter()
     for machine in cluster.running_machines():
         for key, value in sizes(machine).items():
-            found[key] = max(found[key], value)
-    return found
+            largest_sizes[key] = max(largest_sizes[key], value)
+    return largest_sizes
 
 
 def stays_flat(seed, **churn_options):

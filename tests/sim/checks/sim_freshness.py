@@ -125,9 +125,9 @@ class BusyCluster:
         self._measured_from = float("inf")
 
         # Intercept the simulator's execution of each node's actions, to see when a change arrives at a node.
-        self._execute, self.cluster.execute = self.cluster.execute, self._observe
+        self._execute, self.cluster.execute = self.cluster.execute, self._execute_and_record_arrivals
         self._is_changing = True
-        self._change()
+        self._make_random_change()
 
     def power_off(self, indexes):
         self.dead.update(indexes)
@@ -135,7 +135,7 @@ class BusyCluster:
         for index in indexes:
             self.cluster.power_off(index)
 
-    def _change(self):
+    def _make_random_change(self):
         """Records a change on a random node, and schedules both the publication of this change and the next change."""
         if not self._is_changing:
             return
@@ -144,7 +144,7 @@ class BusyCluster:
         if owner not in self._owners_with_pending_publish:
             self._owners_with_pending_publish.add(owner)
             cluster.call_later(max(0.0, self._next_publish_at[owner] - cluster.now), self._publish, owner)
-        cluster.call_later(self._rng.expovariate(self._rate), self._change)
+        cluster.call_later(self._rng.expovariate(self._rate), self._make_random_change)
 
     def _publish(self, owner):
         self._owners_with_pending_publish.remove(owner)
@@ -159,7 +159,7 @@ class BusyCluster:
         self._serial_by_payload[owner, payload] = serial
         (self.cluster.publish_directly if self._directly else self.cluster.publish)(owner, payload, self._kind)
 
-    def _observe(self, machine, effects):
+    def _execute_and_record_arrivals(self, machine, effects):
         self._execute(machine, effects)
         for effect in effects if machine.index in self.observers else ():
             if type(effect) is Changed and effect.section == self._kind:
@@ -172,7 +172,10 @@ class BusyCluster:
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
     def _record_arrival(self, owner, observer, serial):
-        """Records that the node `observer` now has the node `owner`'s first `serial` changes, and their delays."""
+        """Records the delay of each change that has newly reached the node `observer` from the node `owner`.
+
+        `serial` is the total number of the owner's changes that the observer now has.
+        """
         if owner != observer and owner not in self.dead:
             news = self._change_times[owner][self._received_serial[owner, observer] : serial]
             self._delays += [self.cluster.now - at for at in news if at >= self._measured_from]

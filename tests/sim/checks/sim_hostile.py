@@ -49,15 +49,15 @@ class Liar:
         about_sections = (self._section, self._forge_cordon, self._forge_section_kinds, self._update, self._batch)
         lies = (
             self._announce_invented_members,
-            self._accuse,
+            self._forge_suspicion_and_death,
             self._forge_higher_version,
             *about_sections,
             self._vitals,
-            self._push,
+            self._push_oversized_member_table,
         )
         lie = self._chance.choice(lies)
         self.told[lie.__name__] += 1
-        for victim in self._honest():
+        for victim in self._honest_machines():
             lie(victim)
         self._cluster.call_later(0.2, self.begin)
 
@@ -65,11 +65,11 @@ class Liar:
         """Announces members that do not exist, until the member table of every running node is full."""
         while not all(machine.node.is_full for machine in self._cluster.running_machines()):
             require(self._cluster.now < self._until, "the tables become full")
-            for victim in self._honest():
+            for victim in self._honest_machines():
                 self._announce_invented_members(victim)
             self._cluster.run(0.3)
 
-    def _honest(self):
+    def _honest_machines(self):
         return [machine for machine in self._cluster.running_machines() if machine is not self._me]
 
     def _send_gossip(self, victim, *parts):
@@ -78,8 +78,8 @@ class Liar:
         self._cluster.inject_datagram(victim.index, data, self._me.address)
 
     def _random_honest_member(self):
-        """Returns a random honest node's own entry in its member table, as the basis for a forged message about it."""
-        return self._chance.choice(self._honest()).node._core.me
+        """Returns the member table entry in which a random honest node describes itself, as the basis for a forgery."""
+        return self._chance.choice(self._honest_machines()).node._core.me
 
     def _announce_invented_members(self, victim):
         rows = [self._pack_invented_member() for _ in range(20)]
@@ -89,13 +89,12 @@ class Liar:
         place = (f"10.200.{self._chance.randrange(250)}.{self._chance.randrange(250)}", 7931)
         return items.pack_row(MemberRow(MemberStatus(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
 
-    def _accuse(self, victim):
-        claim = self._random_honest_member().status
+    def _forge_suspicion_and_death(self, victim):
+        status = self._random_honest_member().status
         accusers = tuple(sorted(self._chance.randbytes(8) for _ in range(3)))
-        self._send_gossip(victim, items.pack_row(MemberRow(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
-        self._send_gossip(
-            victim, items.pack_row(MemberRow(self._random_honest_member().status._replace(rank=Rank.DEAD)))
-        )
+        self._send_gossip(victim, items.pack_row(MemberRow(status._replace(rank=Rank.SUSPECT, accusers=accusers))))
+        dead_status = self._random_honest_member().status._replace(rank=Rank.DEAD)
+        self._send_gossip(victim, items.pack_row(MemberRow(dead_status)))
 
     def _forge_higher_version(self, victim):
         claim = self._random_honest_member().status
@@ -124,7 +123,7 @@ class Liar:
     def _update(self, victim):
         """Sends two lies to the node `victim` about the data that a random honest member has published.
 
-        The first is an update with that member as its forged sender. The second advertises a version that does not
+        The first lie is an update whose forged sender is that member. The second lie advertises a version that does not
         exist.
         """
         owner, version = self._random_honest_member(), self._chance.choice(_VERSIONS)
@@ -164,7 +163,7 @@ class Liar:
         for generation in (owner.status.generation, GENERATION_LIMIT - 1):
             self._send_gossip(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
 
-    def _push(self, victim):
+    def _push_oversized_member_table(self, victim):
         """With a probability of 10 %, sends the node `victim` a member table with thousands of invented members."""
         if self._chance.random() > 0.1:
             return
@@ -269,12 +268,21 @@ def _check_entry_matches_owner(observer, owner):
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
     require(shown is not None, "P17 an honest node is known", observer.index, owner.index)
     require(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)
-    same = (shown.generation, shown.incarnation) == (truth.generation, truth.incarnation)
-    require(same, "P17 its claim is its own", shown.generation, shown.incarnation, truth.generation, truth.incarnation)
+    has_same_version = (shown.generation, shown.incarnation) == (truth.generation, truth.incarnation)
+    require(
+        has_same_version,
+        "P17 its claim is its own",
+        shown.generation,
+        shown.incarnation,
+        truth.generation,
+        truth.incarnation,
+    )
     for kind, section in truth.sections.items():
         held = shown.sections.get(kind)
         require(held == section, "P17 its sections are its own", observer.index, owner.index, kind, held, section)
-    of_now = {kind for kind, held in shown.sections.items() if held.generation == shown.generation and held.payload}
-    require(of_now <= set(truth.sections), "P17 it has no section that it did not publish", of_now)
+    current_kinds = {
+        kind for kind, held in shown.sections.items() if held.generation == shown.generation and held.payload
+    }
+    require(current_kinds <= set(truth.sections), "P17 it has no section that it did not publish", current_kinds)
     if observer is not owner and shown.vitals is not None:
         require(shown.vitals.load1_centi == truth.vitals.load1_centi, "P17 its vitals are its own", shown.vitals)

@@ -162,7 +162,10 @@ class Machine:
         return [each for each in self.lab.running if each.node_id in self.members("alive")]
 
     def missed(self):
-        """Returns the names of the absent nodes that the agent's status reports as missed or long dead, by node id."""
+        """Returns the names of the peers that the agent reports as absent, by node id.
+
+        These peers have not been seen since the agent started, or have been dead for a day.
+        """
         status = self.agent.handle.status()
         return {peer["node_id"]: peer["name"] for peer in status["missed"] + status["long_dead"]}
 
@@ -189,9 +192,10 @@ class Machine:
         return [], not_awaited
 
     async def _wait_for_all_members(self, key, field):
-        """Waits until all members have or use `key`, as `field` ("have" or "using") selects.
+        """Waits until all members have the encryption key `key`, or all use it, and returns the key's listing.
 
-        Returns the key's entry.
+        `field` selects the condition, and is either "have" or "using". The result is one item of the API call
+        `keys_list`.
         """
         with trio.fail_after(5 * MINUTE):
             while True:
@@ -258,8 +262,9 @@ class Lab:
             await trio.sleep(5)
 
     async def _send_tcp_request(self, to, payload, within, _zone, *, source, **_):
-        """Simulates a TCP request to the address `to`, which times out after `within` seconds if no agent listens
-        there.
+        """Simulates a TCP request to the address `to`, and returns the response.
+
+        If no agent listens at that address, the request times out after `within` seconds.
         """
         await trio.sleep(0.001)
         if to not in self.plugs or self.plugs[to].serve is None:
@@ -308,8 +313,7 @@ class Lab:
         patch(secrets, "token_bytes", rng.randbytes)
         patch(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch(trio._core._run, "_r", random.Random(rng.random()))
-        # Turn off hardware probes, frequent sampling, disk syncs and logs, so that the real machine cannot affect a
-        # run.
+        # Keep the real machine from affecting a run: turn off hardware probes, frequent sampling, disk syncs and logs.
         patch(vitals, "SAMPLE_SECONDS", DAY)
         patch(links, "CHECK_SECONDS", DAY)
         patch(directory, "RETRY_SECONDS", DAY)

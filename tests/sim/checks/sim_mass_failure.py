@@ -44,8 +44,8 @@ def released_tables(release=RELEASE):
 
     `release` is a git commit. The result is that commit's module `simulator.shared_tables`, which creates the nodes.
     """
-    # Create the package by hand, without running its `__init__.py`. Some classes in the package must be replaced before
-    # any of its other modules imports them.
+    # Create the old release's package without running its `__init__.py`, because some of its classes must be replaced
+    # before any other module of the package imports them.
     package = ModuleType(f"released_{release}")
     sys.modules[package.__name__] = package
     package.__path__ = [str(unpacked(release) / "shoal" / "gossip")]

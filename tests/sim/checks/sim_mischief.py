@@ -31,10 +31,12 @@ class Mischief:
         self._cluster.call_later(1 + 3 * self._chance.random(), self._next)
 
     def _next(self):
+        """Performs one random action and schedules the next action, or repairs the cluster if the end time has come."""
         cluster, chance = self._cluster, self._chance
         if cluster.now >= self._until:
             self._end()
             return
+        # An action that is listed twice is twice as likely.
         acts = [
             self._crash,
             self._restart,
@@ -44,8 +46,12 @@ class Mischief:
             self._block_udp,
             self._heal,
             self._publish,
+            self._degrade_network,
+            self._freeze,
+            self._suspend,
+            self._publish,
+            self._restart,
         ]
-        acts += [self._degrade_network, self._freeze, self._suspend, self._publish, self._restart]
         act = chance.choice(acts)
         self.done[act.__name__] += 1
         act()
@@ -61,14 +67,12 @@ class Mischief:
                 cluster.restart(machine.index)
 
     def _random_machine_indexes(self):
-        """Returns the indexes of a random set of machines, which has at least one machine and at most half of them."""
+        """Returns the indexes of at least one and at most half of the machines, chosen at random."""
         indexes = range(len(self._cluster.machines))
         return self._chance.sample(indexes, 1 + self._chance.randrange(len(indexes) // 2))
 
     def _random_machine_index(self, *, up):
-        """Returns the index of a random machine that is running (`up=True`) or stopped; None if there is no such
-        machine.
-        """
+        """Returns the index of a random running (`up=True`) or stopped machine, or None if there is none."""
         found = [m.index for m in self._cluster.machines if m.up is up]
         return self._chance.choice(found) if found else None
 

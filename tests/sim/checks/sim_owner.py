@@ -26,7 +26,7 @@ class Meeting:
     name: str
     own_host: str
     end: str = ""
-    """How the peer has since stopped while this node was watching: "left" or "dead". Otherwise the empty string."""
+    """How the peer has stopped since then in the node's presence: "left", "dead", or "" if no stop was seen."""
 
 
 class Owner:
@@ -157,8 +157,7 @@ class Owner:
             await trio.sleep(10)
             for machine in desk.cluster():
                 self.removed[machine.node_id].add(node_id)
-            # Delete all recorded meetings of the forgotten machine, because no guarantee applies to that machine any
-            # more.
+            # Delete the recorded meetings of the forgotten machine, because no guarantee applies to it any more.
             self.meetings[node_id].clear()
             self.backups = {each: kept for each, kept in self.backups.items() if each.node_id != node_id}
             for meetings in (*self.meetings.values(), *(kept[0] for kept in self.backups.values())):
@@ -210,11 +209,10 @@ class Owner:
     # The methods below check the agents' guarantees.
 
     async def settle(self):
-        """Waits until all machines that must find each other have done so, and then checks what they know of absent
-        nodes.
+        """Waits until all machines that must find each other have done so, and then checks each running agent.
 
         The member lists must stay correct and unchanged for 8 s, which gives the agents time to save their peers. The
-        test fails if that takes over four minutes.
+        test fails if that takes over four minutes. The final check covers what each agent knows of absent nodes.
         """
         if self.is_settled:
             return
@@ -235,9 +233,7 @@ class Owner:
             self.check_absent(machine)
 
     def problems(self):
-        """Yields a message for each machine that has a wrong member list, or has not yet found a machine that it must
-        find.
-        """
+        """Yields a message for each wrong member list, and for each peer that a machine should have found by now."""
         for machine in self.lab.running:
             shown = {(each.name, each.addr.partition(":")[0]) for each in machine.members("alive", "suspect").values()}
             if shown != {(each.name, each.host) for each in machine.cluster()} or machine.members("suspect"):
@@ -274,9 +270,9 @@ class Owner:
     def check_absent(self, machine):
         """Checks which absent nodes the machine's agent still waits for.
 
-        The agent must not wait for a forgotten or reinstalled node, nor for over a week for a node that it no longer
-        lists. The agent must still remember a node that died less than a week ago, unless another member has that
-        node's address.
+        The agent must not wait for a forgotten or reinstalled node. It may wait for at most a week for a node that is
+        no longer in its member list. It must still remember a node that died less than a week ago, unless a listed
+        member has that node's address.
         """
         now, members = trio.current_time(), machine.members("alive", "dead", "left")
         awaited = {*machine.missed(), *(machine.agent.parts.keys.key_distribution().gone if machine.key else ())}
@@ -293,12 +289,11 @@ class Owner:
                 assert other.node_id in {*members, *machine.missed()}, f"{machine} does not miss {other}"
 
     def is_in_its_week(self, machine, meeting):
-        """Returns True if `meeting` is under a week old, and the machine then lost power and has stayed off."""
+        """Returns True if the machine lost power after the contact `meeting`, under a week ago, and is still off."""
         return meeting.end == "dead" and machine.started_at < meeting.at > trio.current_time() - 6.9 * DAY
 
     def check_lockouts(self, desk, not_awaited):
-        """Checks that a finished key rotation has locked out only machines that were long absent, and has reported
-        them.
+        """Checks that a finished key rotation has locked out only long-absent machines, and has reported each.
 
         `desk` is the machine that ran the rotation. `not_awaited` holds the names that the rotation reported.
         """

@@ -89,8 +89,8 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
 def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
     """Checks that a node that receives no packets for a short time suspects no other node.
 
-    The node must assume that its own connection has failed. `seconds` must be less than twice the minimum suspicion
-    timeout.
+    The node has no evidence that its own connection works, so it must not blame its peers. `seconds` must be less than
+    twice the minimum suspicion timeout.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
@@ -178,8 +178,8 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
     publisher = cluster.machines[7].node._parts
     publisher.broadcaster.clear()
-    # Give the publisher a long sync backoff, as after a busy period. Without a backoff, the lasting difference between
-    # the tables would alone start a sync just as soon.
+    # Give the publisher a long backoff between full state syncs, as after a busy period. Without a backoff, the lasting
+    # difference between the tables would trigger a sync just as soon, and the check would prove nothing.
     sync = publisher.stream_sync
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
@@ -289,7 +289,8 @@ def dead_stay_dead(seed, *, count=24):
 def limits_are_refused(seed, *, count=12):
     """Checks that forged member statuses with huge version numbers do no harm.
 
-    A status has two version numbers: the generation counts a node's restarts, and the incarnation its refutations.
+    A status has two version numbers. The generation rises when a node restarts, and the incarnation rises when the node
+    refutes a suspicion.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
