@@ -86,7 +86,7 @@ def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python()
     assert command_digest(line, ["a", "b"]) == command_digest(python, ["b", "a"]) == "c4fe63ff0598"
 
 
-def test_rules_give_the_same_digest_on_the_command_line_and_in_python():
+def test_placement_rules_give_the_same_digest_on_the_command_line_and_in_python():
     rules = {"spread": {"label": "rack"}, "prefer": [{"requirement": "b", "weight": 1}, {"requirement": "a"}]}
     line = typed("--prefer a --prefer b --spread rack:1 -- run")
     assert command_digest(line, []) == command_digest(parse_job_options(["run"], options=rules), [])

@@ -106,7 +106,7 @@ def test_sample_vitals_reports_current_memory_load_and_battery():
     assert type(found["battery"]) is bool
 
 
-def test_sample_reads_lists_once_and_slow_sensors_rarely(pretend):
+def test_repeated_sample_lists_no_directories_and_rereads_slow_sensors_only_periodically(pretend):
     from shoal.capabilities.probes.vitals.sampler import SLOW_SAMPLES, Sampler
 
     machine = pretend(
@@ -203,7 +203,7 @@ def test_basics_of_other_systems_come_from_psutil():
         ("probes.d", label_files.HOOK_SECONDS),
     ],
 )
-def test_a_probe_is_given_the_time_to_reach_its_own_deadlines(monkeypatch, name, own_seconds):
+def test_probe_timeout_is_longer_than_the_probes_internal_timeouts(monkeypatch, name, own_seconds):
     """Otherwise one folder or hook that hangs would cost all labels of its probe."""
     timeouts = {}
 

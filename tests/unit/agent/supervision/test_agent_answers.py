@@ -109,13 +109,13 @@ def test_equal_nodes_are_ranked_by_fewest_workers_only_for_requests_without_gpus
         ({"workers": 1, "is_overloaded": True}, {"is_overloaded": True}, "other"),
     ],
 )
-def test_nodes_are_ranked_by_workers_per_cpu_with_busy_or_embedded_nodes_last(server, other, first):
+def test_nodes_are_ranked_by_workers_per_cpu_with_overloaded_or_embedded_nodes_last(server, other, first):
     rows = node("server", cpus=32, **server), node("other", **{"cpus": 32, **other})
     for order in (rows, rows[::-1]):
         assert next(iter(room_in(*order, cpus=1).names_by_id)) == first
 
 
-def test_only_a_port_of_the_workers_own_node_is_dialled():
+def test_worker_port_probe_reports_a_closed_port_only_on_the_workers_own_node():
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         worker = ANNS._replace(handle=f"127.0.0.1:{server.getsockname()[1]}")

@@ -161,7 +161,7 @@ def test_late_failure_of_an_earlier_start_does_not_affect_the_next_worker():
 
 
 @pytest.mark.parametrize("is_result_first", [True, False])
-def test_a_mistake_in_the_command_is_one_failure_and_is_tried_nowhere_else(is_result_first):
+def test_misconfigured_command_counts_as_one_failure_and_is_not_retried_on_another_node(is_result_first):
     scene = loading(mistake="loopback", advice="listens only on loopback")
     scene.demand["stop_reasons"] = {"a1": "was evicted"}
     if not is_result_first:

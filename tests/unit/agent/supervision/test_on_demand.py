@@ -197,7 +197,9 @@ def test_on_demand_job_gets_the_idle_limit_and_a_one_hour_drain_time(cluster):
 
 
 @pytest.mark.parametrize(("drain_time", "label"), [(None, True), ("1h", None), (0, None)])
-def test_an_explicit_drain_time_protects_quiet_streams(cluster, drain_time, label):
+def test_on_demand_job_gets_the_label_that_closes_idle_streams_only_without_an_explicit_drain_time(
+    cluster, drain_time, label
+):
     cluster.version = "0.8.0"
     cluster.errors["call claims"] = TryAgain("the agent is busy")
     with cluster.supervise(None, command=["serve"], idle="90s", restart=True, drain_time=drain_time):
@@ -205,7 +207,7 @@ def test_an_explicit_drain_time_protects_quiet_streams(cluster, drain_time, labe
     assert cluster.jobs[0].batch.spec.terms.labels.get("shoal.closes_quiet") is label
 
 
-def test_an_older_local_agent_is_refused(cluster):
+def test_idle_option_is_refused_if_the_local_agent_is_older_than_0_8(cluster):
     with pytest.raises(Refused, match=r"upgrade it to 0\.8\.0 for --idle"), cluster.supervise(command=["x"], idle=5):
         pass
 
@@ -218,7 +220,7 @@ def test_an_older_local_agent_is_refused(cluster):
         *(({"idle": idle}, "from 1s to 366d") for idle in (0, -1, True, float("nan"), float("inf"), [])),
     ],
 )
-def test_wrong_arguments_are_refused(cluster, options, words):
+def test_idle_option_is_rejected_with_two_workers_a_start_function_or_an_invalid_duration(cluster, options, words):
     with pytest.raises(BadArgument, match=words), supervise("web", **{"command": ["serve"]} | options):
         pass
 
@@ -228,7 +230,7 @@ def test_without_idle_the_count_is_required(cluster):
         pass
 
 
-def test_a_service_that_no_node_suits_does_not_look_healthy_until_one_does(cluster):
+def test_on_demand_service_is_marked_as_failing_until_a_suitable_node_appears(cluster):
     def is_failing():
         return "shoal.load_failed" in cluster.supervisors[-1].labels
 

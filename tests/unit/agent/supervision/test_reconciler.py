@@ -86,7 +86,7 @@ def test_backoff_of_a_failing_node_doubles_up_to_a_minute():
     assert [int(later - earlier) for earlier, later in pairwise(times)] == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
-def test_a_worker_that_crashes_soon_after_each_start_backs_off_too():
+def test_worker_that_crashes_soon_after_each_start_is_restarted_with_backoff():
     scene, starts = Scene(1, free="a"), 0
     while scene.now < 120:
         if "start a" in scene.run():

@@ -193,7 +193,7 @@ def test_standby_without_stop_first_honours_stop_first_of_the_active_supervisor(
 
 
 @pytest.mark.parametrize("old", RETIRING)
-def test_a_worker_is_stopped_only_when_its_successor_has_capacity(old):
+def test_stop_first_stops_a_worker_only_when_there_is_capacity_for_its_replacement(old):
     scene = Scene(1, old, free="", is_busy=True, stop_first=True)
     assert (scene.run(60), scene.said("must run on")) == ([], 1)
     scene.free = "b"
@@ -201,7 +201,7 @@ def test_a_worker_is_stopped_only_when_its_successor_has_capacity(old):
     assert scene.show() == ["start b"]
 
 
-def test_the_next_worker_is_stopped_when_the_previous_successor_serves():
+def test_stop_first_stops_the_next_worker_only_after_the_previous_replacement_is_ready():
     first, second = worker("a2", "draining"), worker("a1", "draining")
     scene = Scene(2, first, second, free="b", stop_first=True)
     assert scene.run(8) == ["end a2"]

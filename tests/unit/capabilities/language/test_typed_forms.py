@@ -46,7 +46,7 @@ def test_informal_spacing_units_and_decimal_commas_parse_like_the_canonical_form
         ("rack=1,2", r"rack in \(1, 2\)"),
     ],
 )
-def test_a_form_with_two_meanings_is_refused_with_the_cause(typed, cause):
+def test_ambiguous_requirement_text_is_rejected_with_the_cause(typed, cause):
     with pytest.raises(RequirementSyntaxError, match=cause):
         parse_requirement(typed)
 
@@ -101,7 +101,7 @@ def test_a_part_of_a_product_name_gets_the_pattern_as_a_hint(value, meant):
         (parse_selector, "a in (", ","),
     ],
 )
-def test_a_huge_text_is_refused_near_its_beginning(parse, start, piece):
+def test_huge_requirement_is_rejected_at_the_token_limit_before_its_end(parse, start, piece):
     with pytest.raises(RequirementSyntaxError, match="more than") as refused:
         parse((start + piece * MAX_TEXT)[:MAX_TEXT])
     assert refused.value.column < 4 * MAX_TOKENS

@@ -80,7 +80,7 @@ def test_unknown_codes_from_a_newer_version_survive_decoding_and_re_encoding():
     assert not record.satisfies(parse_requirement("gpu[]"))
 
 
-def test_additions_of_a_newer_version_are_skipped():
+def test_extra_wire_fields_from_a_newer_version_are_ignored_when_decoding():
     group = [0, 0, "t4", 1, 2, 3, 4, True, False, 5, ["new"], {"x": 1}]
     record = NodeCapabilities.from_wire(pack(1, [], [], ["a", 1], [group], {"more": [1, 2]}, None))
     assert record == NodeCapabilities.from_wire(pack(1, [], [], ["a", 1], [group[:10]]))
@@ -156,7 +156,7 @@ def test_malformed_wire_data_raises_record_error_with_a_short_message(data):
     assert len(str(refused.value)) < 400
 
 
-def test_every_prefix_of_a_record_is_refused():
+def test_truncated_wire_record_raises_record_error_at_every_length():
     data = GPU_SERVER.to_wire()
     for length in range(len(data)):
         with pytest.raises(RecordError):

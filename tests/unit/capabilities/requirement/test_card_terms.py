@@ -33,14 +33,14 @@ def test_with_gpu_condition_narrows_each_gpu_term_or_adds_one_if_none_exists(tex
         pytest.param("(a | gpu_name=*P40)", [601], "(a | gpu_name=*P40)", id="the user chose a name"),
     ],
 )
-def test_cards_that_are_too_old_for_a_program_are_excluded(text, computes, result):
+def test_minimum_compute_capability_excludes_old_gpus_unless_the_user_chose_a_model(text, computes, result):
     groups = [DeviceGroup(kind="gpu", compute=compute) for compute in computes]
     assert gpu_constraints.with_min_compute(parse_requirement(text), groups, 705) == (
         result and parse_requirement(result)
     )
 
 
-def test_the_refusal_names_the_compute_capability():
+def test_gpus_too_old_message_names_the_required_compute_capability():
     assert gpu_constraints.gpus_too_old_message("vLLM", 705).startswith("vLLM needs compute capability 7.5,")
 
 

@@ -56,7 +56,7 @@ def test_device_terms_are_satisfied_if_any_assignment_of_devices_fits(text):
         ("(gpu[]*4 | slow), (gpu[]*4 | slow)", [(1, "alternatives", None)]),
     ],
 )
-def test_a_term_fails_if_the_earlier_ones_leave_too_few_devices(text, expected):
+def test_device_term_fails_if_earlier_terms_leave_too_few_devices(text, expected):
     requirement = parse_requirement(text)
     assert (NODE.satisfies(requirement), failures(requirement.check(NODE))) == (False, expected)
 

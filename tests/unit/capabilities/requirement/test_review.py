@@ -66,7 +66,7 @@ def test_a_sound_term_gets_no_warning(text):
     assert warnings(text) == []
 
 
-def test_an_unknown_fact_about_nodes_lists_the_known_ones():
+def test_warning_for_an_unknown_node_key_lists_the_known_node_keys():
     (warning,) = warnings("node.zzzzzzzzzzzz")
     assert "the facts about nodes are node." in warning
 

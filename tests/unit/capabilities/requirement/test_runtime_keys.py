@@ -40,7 +40,7 @@ def test_runtime_term_can_be_negated_and_used_in_alternatives():
         ("runtimes(ray)", "runtime"),
     ],
 )
-def test_mistakes_are_reported_with_their_place(text, says):
+def test_malformed_runtime_term_raises_a_syntax_error_with_cause_and_column(text, says):
     with pytest.raises(RequirementSyntaxError, match=re.escape(says)) as refused:
         parse_requirement(text)
     assert refused.value.column >= 1

@@ -24,7 +24,7 @@ from shoal.capabilities.values.version_order import version_key
         "2.0~git1 2.0.dev1 2.0-alpha 2.0-beta 2.0-pre 2.0-0.rc 2.0 2.0-0 2.0-0.el9 2.0-1.rc1",
     ],
 )
-def test_versions_of_real_programs_are_in_their_order(versions):
+def test_version_key_orders_real_world_version_strings_correctly(versions):
     for lower, higher in itertools.pairwise(versions.split()):
         assert version_key(lower) < version_key(higher), (lower, higher)
 
@@ -44,7 +44,7 @@ def test_the_longest_version_can_be_printed():
         "c -rc -cr -candidate",
     ],
 )
-def test_names_for_one_stage_of_a_release_are_equal(suffixes):
+def test_synonymous_pre_release_suffixes_compare_equal(suffixes):
     assert len({version_key(f"2.0{suffix}1") for suffix in suffixes.split()}) == 1
 
 
@@ -59,7 +59,7 @@ def test_names_for_one_stage_of_a_release_are_equal(suffixes):
         ("4.18.0-372.9", "4.18.0-372.9.1.el8", ">= >"),
     ],
 )
-def test_a_variant_of_a_version_counts_as_that_version(bound, version, signs):
+def test_version_bound_ignores_a_distro_suffix_but_not_a_further_version_number(bound, version, signs):
     node = NodeCapabilities({"kernel": version})
     holding = [sign for sign in ("<", "<=", ">=", ">") if node.satisfies(parse_requirement(f"kernel{sign}{bound}"))]
     assert holding == signs.split()

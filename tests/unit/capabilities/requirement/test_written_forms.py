@@ -25,7 +25,7 @@ from shoal.capabilities.values.errors import RequirementError, ValueRefused
         ("model(qwen3:8b, loaded)", ["is_true", "runtime/-loaded/qwen3//8b"]),
     ],
 )
-def test_text_and_list_describe_the_same_term(text, listed):
+def test_term_converts_between_its_text_form_and_its_wire_list(text, listed):
     assert parse_requirement(text).to_wire() == [listed]
     assert str(PlacementRequirement.from_wire([listed])) == text
 
@@ -48,7 +48,7 @@ def test_a_wrong_list_is_refused_with_the_place_of_the_mistake(listed, error):
     assert error in str(refused.value)
 
 
-def test_the_deepest_requirement_can_be_sent():
+def test_requirement_at_the_nesting_limit_round_trips_through_the_wire_format():
     deepest = parse_requirement("(a | " * 8 + "gpu[not vram_mb>=100]" + ")" * 8)
     assert PlacementRequirement.from_wire(deepest.to_wire()) == deepest
 
@@ -66,7 +66,7 @@ def test_endless_nesting_is_refused_before_the_stack_overflows(wrap):
         PlacementRequirement.from_wire([term])
 
 
-def test_the_repr_shows_only_what_was_asked_for():
+def test_requirement_repr_shows_only_the_constructor_arguments_of_its_terms():
     assert repr(parse_requirement("(a=x* | kernel>=6)")) == (
         "PlacementRequirement(constraints=(AnyOf(alternatives=("
         "(Glob(key='a', pattern='x*'),), (MinVersion(key='kernel', version='6'),))),))"
@@ -81,12 +81,12 @@ def test_a_device_term_asks_for_one_device_by_default():
     assert str(PlacementRequirement().devices("gpu")) == "gpu[]"
 
 
-def test_the_longest_name_of_a_model_still_makes_a_key():
+def test_model_name_of_112_characters_round_trips_through_its_key():
     assert parse_model_key(ModelTerm("m" * 112).key) == ModelTerm("m" * 112, loaded=False)
 
 
 @pytest.mark.parametrize("name", ["m" * 113, "two words", "a//b"])
-def test_a_name_that_no_key_can_hold_is_refused(name):
+def test_overlong_or_malformed_model_name_is_rejected_as_a_key(name):
     with pytest.raises(ValueRefused, match="at most 112 characters"):
         _ = ModelTerm(name).key
 

@@ -45,14 +45,14 @@ MEMBER = Member(
         (MEMBER, "is_transient"),
     ],
 )
-def test_a_missing_field_gets_its_default(value, missing):
+def test_field_missing_from_an_older_pickle_gets_its_default(value, missing):
     state = {name: field for name, field in value.__getstate__().items() if name != missing}
     restored = object.__new__(type(value))
     restored.__setstate__(state)
     assert restored == value
 
 
-def test_a_subclass_keeps_its_own_slots():
+def test_pickling_preserves_the_extra_slots_of_a_subclass():
     facts = NotedFacts("a")
     object.__setattr__(facts, "note", "new")
     restored = pickle.loads(pickle.dumps(facts))

@@ -62,7 +62,7 @@ def test_invalid_value_of_a_numeric_label_is_rejected_with_a_hint(key, value, hi
         ("rack", "7", "7"),
     ],
 )  # fmt: skip
-def test_a_well_known_label_gets_its_type(key, given, value):
+def test_value_of_a_well_known_label_is_coerced_to_the_labels_type(key, given, value):
     stored = coerce_label_value(key, given, key)
     assert (type(stored), stored) == (type(value), value)
 
@@ -71,7 +71,7 @@ def test_a_well_known_label_gets_its_type(key, given, value):
     ("given", "milli"),
     [(2, 2000), (0.07, 70), (1 / 3, 333), ("0,5", 500), ("0,125", 125), (" 500m ", 500), (".25", 250), (0, 0)],
 )
-def test_thousandths_are_exact(given, milli):
+def test_parse_thousandths_converts_numbers_and_text_to_integer_thousandths(given, milli):
     assert parse_thousandths(given) == milli
 
 

@@ -20,7 +20,7 @@ def test_min_items_is_enforced_when_there_is_no_max_items(check, enough, bound):
 
 
 @pytest.mark.parametrize(("check", "value"), [(text(4), "äöü"), (bytes_of(4), b"123456")])
-def test_a_wrong_size_is_reported_in_bytes(check, value):
+def test_error_for_oversized_text_or_bytes_reports_the_size_in_bytes(check, value):
     with pytest.raises(ValueRefused, match=r"4 bytes.*, got 6$"):
         check(value, "value")
 

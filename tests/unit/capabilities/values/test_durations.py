@@ -13,7 +13,7 @@ from shoal.capabilities.values.errors import ValueRefused
         ("1-12:00:00", 129_600), ("0", 0),
     ],
 )  # fmt: skip
-def test_a_duration_is_read_as_meant(text, seconds):
+def test_parse_duration_converts_common_notations_to_seconds(text, seconds):
     assert parse_duration(text) == seconds
 
 
@@ -24,6 +24,6 @@ def test_a_duration_is_read_as_meant(text, seconds):
         ("1,500s", "1500, or 1.500"), ("", "a time"), ("-1", "a time"), ("inf", "a time"), ("1s" * 40, "a time"),
     ],
 )  # fmt: skip
-def test_a_duration_with_no_or_two_meanings_is_refused(text, cause):
+def test_invalid_or_ambiguous_duration_is_rejected_with_the_cause(text, cause):
     with pytest.raises(ValueRefused, match=cause):
         parse_duration(text)

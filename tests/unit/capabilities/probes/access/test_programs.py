@@ -137,7 +137,7 @@ def test_exit_status_is_correct_when_a_program_signals_its_own_process_group(nam
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give its privileges away")
-def test_root_runs_hooks_as_nobody():
+def test_program_run_as_unprivileged_by_root_has_neither_the_root_user_nor_the_root_group():
     answer = run(("/usr/bin/id", "-u"), unprivileged=True)
     assert int(answer.output) not in (0, os.getuid())
     groups = run(("/usr/bin/id", "-G"), unprivileged=True)

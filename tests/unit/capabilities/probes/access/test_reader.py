@@ -61,7 +61,7 @@ def test_natural_sort_key_orders_cpu9_before_cpu10():
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="POSIX files")
-def test_system_reader_reads_files_links_and_fifos_but_rejects_oversized_files(tmp_path):
+def test_system_reader_reads_files_and_links_does_not_block_on_fifos_and_rejects_oversized_files(tmp_path):
     reader = SystemReader()
     (tmp_path / "a").write_bytes(b"x\xff\n")
     (tmp_path / "l").symlink_to("a")

@@ -73,7 +73,7 @@ def patient_forks(monkeypatch):
 
 
 @pytest.mark.parametrize("function", ["nvmlInit", "nvmlShutdown"])
-def test_a_child_does_not_inherit_the_librarys_lock(function):
+def test_fork_waits_for_nvml_init_or_shutdown_in_another_thread(function):
     assert_fork_waits_for(function)
 
 
@@ -89,7 +89,7 @@ def test_hung_nvml_call_delays_only_the_first_fork_until_the_driver_recovers(mon
     assert_fork_waits_for("nvmlInit")
 
 
-def test_a_thread_of_the_child_can_open_a_session():
+def test_thread_in_a_forked_child_can_open_an_nvml_session():
     def opens_in_thread():
         with busy_in("nvmlInit"):
             return True

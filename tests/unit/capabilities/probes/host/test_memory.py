@@ -148,7 +148,7 @@ def test_unreadable_memory_limit_gives_a_warning_and_falls_back_to_total_memory(
 
 
 @pytest.mark.parametrize(("cache_gib", "available_gib"), [(48, 52), (1, 6), (900, 64)])
-def test_the_cache_of_zfs_above_its_minimum_is_available(detected, cache_gib, available_gib):
+def test_zfs_arc_above_its_minimum_size_counts_as_available_memory(detected, cache_gib, available_gib):
     given = {
         "/proc/meminfo": f"MemTotal: {64 << 20} kB\nMemAvailable: {6 << 20} kB\n",
         "/proc/spl/kstat/zfs/arcstats": f"name type data\nc_min 4 {2 << 30}\nsize 4 {cache_gib << 30}\nl2_size 4 7\n",

@@ -51,6 +51,6 @@ def test_rdma_counts_active_ports_and_their_rate(detected):
     assert facts["infiniband"] is True
 
 
-def test_rdma_is_absent_without_its_class(detected):
+def test_machine_without_an_infiniband_sysfs_class_gets_no_rdma_labels(detected):
     facts = detected({})
     assert not [key for key in facts if key.startswith("rdma") or key == "infiniband"]

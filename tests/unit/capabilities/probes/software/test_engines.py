@@ -172,7 +172,7 @@ def listening(*ports):
     return {"/proc/net/tcp": "\n".join(("header", *rows))}
 
 
-def test_the_children_of_ollama_are_no_llama_servers(detected):
+def test_llama_server_process_started_by_ollama_is_not_reported_as_a_separate_engine(detected):
     child = process(8, "llama-server", "--model", "/models/blobs/sha256-11e2", "--port", "38715", parent=7)
     for given in (process(7, "ollama", "serve") | child, child):
         facts = detected(given)
@@ -193,7 +193,7 @@ def test_llama_server_port_is_read_from_its_listening_socket(detected, given, po
     assert detected(process(7, "llama", "cli", "-m", "a.gguf") | given)["llama_server_running"] is False
 
 
-def test_a_router_has_the_models_whose_status_is_loaded(detected):
+def test_llama_server_in_router_mode_reports_only_loaded_models_if_its_api_responds(detected):
     states = {"a": "loaded", "b": "unloaded", "c": "loading"}
     data = [{"id": name, "aliases": [], "owned_by": "llamacpp", "status": {"value": states[name]}} for name in states]
     answer = {"http:GET http://127.0.0.1:8080/v1/models": {"status": 200, "json": {"data": data}}}
@@ -259,7 +259,7 @@ def test_context_is_read_from_the_modelfile_and_key_size_from_tensor_shapes(pret
     assert (model.default_context, model.shape.keys) == (16384, 512)
 
 
-def test_stored_models_are_limited_and_cloud_models_left_out(pretend):
+def test_ollama_model_list_is_capped_at_64_and_omits_cloud_models(pretend):
     ollama = Ollama(pretend)
     assert (ollama.stored({"a": INFO}, remote_host="https://cloud.example"), ollama.asked) == ((), [])
     models = ollama.stored(dict.fromkeys([*map(str, range(99)), "z"], INFO))

@@ -101,7 +101,7 @@ def test_a_byte_order_mark_is_no_part_of_the_first_line(pretend, name):
     assert (findings.labels, findings.warnings) == ({"rack": 1, "slots": 2}, [])
 
 
-def test_a_file_of_another_encoding_says_what_to_do(pretend):
+def test_label_file_that_is_not_utf_8_is_skipped_with_a_hint_to_save_as_utf_8(pretend):
     findings = read(pretend, {f"{DIR}/a": "\ufffd\ufffdr\0a\0c\0k\0=\0001\0", f"{DIR}/b": "y=1\n"})
     assert findings.labels == {"y": 1}
     assert "save the file as UTF-8" in str(findings.warnings[0])
@@ -127,7 +127,7 @@ def test_duplicate_key_gives_a_warning_naming_both_locations(pretend):
     ]
 
 
-def test_an_export_is_never_read_back():
+def test_label_with_the_shoal_export_prefix_is_skipped_with_a_warning():
     findings = Findings("x")
     assert parse_nfd_labels("shoal/cpu_count=4\nrack=1\n", "f", findings, 0.0) == {"rack": 1}
     assert "marks labels that shoal exported" in str(findings.warnings[0])
@@ -163,7 +163,7 @@ def test_a_file_that_is_too_long_is_not_read(pretend):
 
 
 @pytest.mark.parametrize("content", [{"errno": "EACCES"}, {"errno": "EIO"}, {"dir": []}])
-def test_a_file_that_cannot_be_read_hides_no_other(pretend, content):
+def test_unreadable_label_file_does_not_prevent_reading_other_label_files(pretend, content):
     assert read(pretend, {f"{DIR}/a": content, f"{DIR}/b": "y=1\n"}).labels == {"y": 1}
 
 
@@ -305,7 +305,7 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
     assert any("the link is owned by user 1000" in str(warning) for warning in found.warnings) == (owner != 0)
 
 
-def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
+def test_label_file_cannot_set_reserved_node_or_runtime_keys():
     items = [(key, "x", "line 1") for key in ("node.name", "runtime/ray", "rack")]
     assert keep_valid_labels(items, "file", Findings("labels")) == {"rack": "x"}
 

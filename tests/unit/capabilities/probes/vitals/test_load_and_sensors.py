@@ -70,7 +70,7 @@ def test_battery_and_power_source_are_read_from_power_supply_files(detected, giv
         ({f"{PRESSURE}/memory": "junk"}, False),
     ],
 )
-def test_pressure_is_available_when_it_can_be_read(detected, given, available):
+def test_psi_available_is_true_only_if_a_pressure_file_is_readable(detected, given, available):
     assert detected(given).get("psi_available") is available
 
 
