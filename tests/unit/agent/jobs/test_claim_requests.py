@@ -77,7 +77,7 @@ def test_job_at_its_max_running_limit_requests_no_further_claims(queue):
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_a_node_where_tasks_fail_at_once_is_left_out_for_that_job_alone(queue, has_ended):
+def test_node_where_three_tasks_fail_immediately_is_avoided_only_by_that_job(queue, has_ended):
     queue.submit(20)
     key = queue.start("a")
     if has_ended:
@@ -98,7 +98,7 @@ def test_a_node_where_tasks_fail_at_once_is_left_out_for_that_job_alone(queue, h
     assert list(queue.avoided().values()) == [[]]
 
 
-def test_no_node_is_left_out_if_the_job_fails_everywhere(queue):
+def test_no_node_is_avoided_if_the_job_fails_on_every_node(queue):
     queue.submit(20)
     run(queue, "a")
     for node in "bbbaaa":

@@ -38,7 +38,7 @@ def test_cancel_before_the_command_starts_sends_no_signal():
     assert (next_steps(deadlines), deadlines.cause) == ((3, [KeeperStep.FINISH]), CANCELLED)
 
 
-def test_the_time_limit_brings_sigterm_and_after_the_grace_sigkill_until_all_are_gone():
+def test_time_limit_sends_sigterm_and_repeats_sigkill_after_the_grace_period():
     deadlines = running(time_s=100, grace_s=30)
     assert deadlines.take_due_steps(99.9) == []
     assert [next_steps(deadlines) for _ in range(3)] == [
@@ -153,7 +153,7 @@ def test_sigterm_is_postponed_for_at_most_two_thirds_of_the_time_until_sigkill(n
     assert now == pytest.approx(ends_at, abs=0.21)
 
 
-def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends():
+def test_random_events_always_give_one_sigterm_and_a_sigkill_before_the_claim_expires():
     for seed in range(500):
         chance = random.Random(seed)
         deadlines = running(time_s=chance.choice([None, 20, 500]), grace_s=chance.choice([0, 3, 30]))

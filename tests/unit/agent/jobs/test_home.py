@@ -89,7 +89,7 @@ def test_reopening_a_store_that_another_queue_has_written_raises_an_error(queue,
 
 
 @pytest.mark.parametrize("failures", [1, 99])
-def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failures):
+def test_store_is_not_renamed_as_damaged_after_a_read_error(queue, monkeypatch, failures):
     """SQLite reports EIO as a corrupt file."""
     queue.submit()
     sound, left = database._try_open_database_once, [None] * failures

@@ -41,7 +41,7 @@ def test_the_command_is_split_from_the_options(line, own, command):
         ("-a", "-b:1", []),
     ],
 )
-def test_only_a_plain_name_or_address_becomes_the_host(name, address, expected):
+def test_node_name_is_used_as_the_ssh_host_only_if_it_is_a_plain_host_name(name, address, expected):
     assert ssh.candidate_hosts({"name": name, "addr": address}) == expected
 
 

@@ -50,7 +50,7 @@ def test_systemd_scope_sets_oom_policy_only_where_systemd_supports_it(monkeypatc
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there")
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", b"lo"), ("192.0.2.9", b""), ("2001:db8::9", b"")])
-def test_the_interface_of_an_address_is_found(host, expected):
+def test_network_interface_is_found_for_a_local_ip_address_only(host, expected):
     assert run_environment._interface_with_address(host) == expected
 
 
@@ -71,7 +71,7 @@ def test_move_out_of_the_login_session_is_retried_until_all_processes_have_moved
 
 
 @pytest.mark.parametrize(("unit", "has_own_scope"), [("tmux-spawn-0d1f.scope", True), ("shoal-queue.service", False)])
-def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(monkeypatch, unit, has_own_scope):
+def test_queue_started_in_tmux_gets_its_own_scope_with_oom_policy_continue(monkeypatch, unit, has_own_scope):
     monkeypatch.setattr(logout.processes, "read_proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
     monkeypatch.setattr(logout, "is_linger_enabled", lambda: False)
     monkeypatch.setattr(systemd_tools, "command_output", lambda *_: b"")
@@ -84,7 +84,7 @@ def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(m
     ("platform", "soft", "passed_on"),
     [("darwin", 256, set()), ("darwin", 4096, {"RLIMIT_NOFILE"}), ("linux", 256, {"RLIMIT_NOFILE", "RLIMIT_NPROC"})],
 )
-def test_the_default_limits_of_a_mac_do_not_follow_a_job(monkeypatch, platform, soft, passed_on):
+def test_default_macos_rlimits_are_not_passed_on_to_a_job(monkeypatch, platform, soft, passed_on):
     monkeypatch.setattr(run_environment, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr(run_environment.resource, "getrlimit", lambda _: (soft, soft))
     assert (

@@ -108,7 +108,7 @@ def test_call_to_an_unresponsive_remote_queue_times_out_as_unreachable(monkeypat
         connections.RemoteQueue(agent, "alpha").call(SetTimeLimit(target=JobId(job=1)))
 
 
-def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_path):
+def test_job_id_suffix_is_the_node_id_if_two_nodes_share_a_name(tmp_path):
     def call(_name, args):
         raise UsageError(f"2 nodes match {args['node']!r}")
 

@@ -24,7 +24,7 @@ def test_identical_jobs_share_one_claim_request_with_the_next_task_id_and_task_c
     assert (queue.waiters[-1].args["job"], queue.waiters[-1].args["waited_s"]) == ("2_0", 0)
 
 
-def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):
+def test_failed_task_is_retried_until_its_retry_limit_is_reached(queue):
     queue.submit(retries=1)
     queue.end(queue.start(), 7)
     assert queue.tasks("state", "reason") == [("waiting", "waiting; attempt 1: exit code 7")]
@@ -34,7 +34,7 @@ def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):
 
 @pytest.mark.parametrize("is_heard_late", [False, True])
 @pytest.mark.parametrize("ahead", [-400 * DAY, 400 * DAY])
-def test_the_wrong_clock_of_a_node_neither_dates_its_task_nor_removes_the_job(queue, ahead, is_heard_late):
+def test_skewed_node_clock_does_not_affect_task_timestamps_or_job_expiry(queue, ahead, is_heard_late):
     queue.now = 1000.0 * DAY
     queue.submit()
     queue.hear(key := queue.prepare(), ready=CopyReady())
@@ -181,7 +181,7 @@ def test_a_repeated_submit_is_stored_once_and_a_full_queue_refuses(queue, spec):
         queue.submit(100_000)
 
 
-def test_finished_jobs_are_kept_for_30_days_and_their_ids_for_ever(queue):
+def test_finished_job_is_removed_after_30_days_and_its_id_is_not_reused(queue):
     queue.submit()
     queue.end(queue.start(), 0)
     for days, expected in ((29, ["done"]), (31, [])):
@@ -204,7 +204,7 @@ def test_fresh_jobs_are_kept_although_the_clock_was_years_behind_at_their_end(qu
 @pytest.mark.parametrize(
     "damage", [lambda _: b"", lambda data: data[:5000], lambda data: data[:4096] + data[4096:][::-1]]
 )
-def test_a_damaged_store_is_set_aside_as_it_is(queue, damage):
+def test_damaged_store_is_renamed_unchanged_and_the_queue_starts_empty(queue, damage):
     queue.submit(500)
     queue.store.close()
     path = Path(queue.directory, "jobs.sqlite")

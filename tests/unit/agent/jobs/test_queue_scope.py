@@ -63,7 +63,7 @@ def test_queue_starts_without_a_systemd_scope_by_default(machine, monkeypatch):
 
 
 @pytest.mark.parametrize("mounts_of_init", [SHARED_MOUNTS, ""], ids=["plain", "hidepid"])
-def test_on_request_the_queue_starts_in_a_scope(machine, mounts_of_init):
+def test_queue_starts_in_a_systemd_user_scope_when_configured(machine, mounts_of_init):
     machine.mounts_of_init = mounts_of_init
     assert f"XDG_RUNTIME_DIR=/run/user/{os.getuid()} systemd-run --user --scope" in " ".join(
         systemd_scope.systemd_scope_command_prefix()

@@ -57,7 +57,7 @@ def test_each_kind_of_ssh_refusal_backs_off_to_ten_minutes_between_logins(fresh,
     assert logins(fresh, clock, reason, 1600) == [0, 5, 45, 345, 945, 1545]
 
 
-def test_a_node_that_is_down_is_tried_often(fresh, clock):
+def test_ssh_login_to_a_down_node_backs_off_to_at_most_15_seconds(fresh, clock):
     assert logins(fresh, clock, "ssh: connect to host alpha port 22: Connection refused", 50) == [
         0,
         1,
@@ -170,7 +170,7 @@ def test_login_to_a_previously_absent_node_is_retried_before_the_error_is_report
 
 
 @pytest.mark.parametrize("insists", [False, True])
-def test_insisting_request_starts_a_new_ssh_login_instead_of_returning_the_cached_failure(denied, clock, insists):
+def test_forced_link_request_starts_a_new_ssh_login_instead_of_returning_the_cached_failure(denied, clock, insists):
     logins(denied, clock, DENIED, 1, max_backoff_s=0.0)  # the earlier supervisor has used up the one try of commands
     answers = QueueRequestHandler(None, None, denied, None, None)
     call = PendingRequest(OpenLinks(nodes={"a": "alpha"}, insists=insists), None)

@@ -90,7 +90,7 @@ def test_following_a_truncated_log_restarts_from_the_beginning():
         assert (read(reader), read(reader)) == (queue.content, b"")
 
 
-def test_a_bounded_log_keeps_its_newest_lines_and_a_follower_gets_each_once(tmp_path, monkeypatch):
+def test_size_limited_log_keeps_its_newest_lines_and_a_follower_reads_each_line_once(tmp_path, monkeypatch):
     monkeypatch.setattr(bounded_log, "MAX_LOG_BYTES", 200)
     reader, lines = LogReader(queue := Queue(b"")), [b"line %d\n" % number for number in range(100)]
     with (path := tmp_path / "log").open("ab+") as file:

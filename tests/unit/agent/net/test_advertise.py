@@ -21,7 +21,7 @@ def test_a_configured_address_is_advertised_instead_of_the_bound_one(routes):
     assert choose_advertised_address(("203.0.113.5", 17931), ("0.0.0.0", 7931), [])[0] == ("203.0.113.5", 17931)
 
 
-def test_the_own_broadcast_address_is_refused(routes, monkeypatch):
+def test_advertising_the_broadcast_address_of_a_local_interface_is_refused(routes, monkeypatch):
     host, broadcast = (ipaddress.ip_address(f"10.0.0.{last}") for last in (7, 255))
     here = LocalAddress(host=host, interface="eth0", broadcast=broadcast)
     monkeypatch.setattr(advertise, "local_addresses", lambda: [here])
@@ -124,7 +124,7 @@ def test_the_advertised_address_comes_with_the_reason_for_its_choice(routes, mon
     assert choose_advertised_address(None, ("10.0.0.7", 1), [])[1] == ""
 
 
-def test_an_advertised_rule_takes_the_bound_port_unless_it_has_one():
+def test_advertise_setting_without_a_port_uses_the_bound_port():
     loopback = OwnAddress(network=ipaddress.ip_network("127.0.0.0/8"))
     assert choose_advertised_address(loopback, ("0.0.0.0", 7931), []) == (
         ("127.0.0.1", 7931),

@@ -32,7 +32,7 @@ def found(host="10.0.0.7"):
     return GossipEndpoint(None, None, ChosenHost(host), (host, 7931), "")
 
 
-async def test_a_changed_address_is_passed_to_the_driver_and_a_lost_route_changes_nothing(
+async def test_new_advertised_address_is_passed_to_gossip_but_a_lost_route_is_ignored(
     nursery, autojump_clock, monkeypatch
 ):
     hosts, driver = ["10.0.0.7"], Driver("0.0.0.0")
@@ -53,7 +53,7 @@ async def test_a_changed_address_is_passed_to_the_driver_and_a_lost_route_change
     assert driver.moves == [("10.0.0.99", 7931)]
 
 
-async def test_gossip_is_bound_again_when_the_rule_names_another_address(nursery, autojump_clock, monkeypatch):
+async def test_gossip_rebinds_when_the_configured_interface_gets_a_new_address(nursery, autojump_clock, monkeypatch):
     now, driver = [ChosenHost("10.0.0.7", "one")], Driver()
     monkeypatch.setattr(endpoint, "choose_local_host", lambda _rule: now[0])
     monkeypatch.setattr(endpoint, "bind_udp_and_tcp", lambda host, _port: (host, None))
@@ -122,7 +122,7 @@ async def test_without_a_default_route_resolved_seeds_and_remembered_peers_are_t
     assert tried == [(before,), (("10.0.0.8", 7931), before)]
 
 
-async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
+async def test_gossip_bind_is_retried_until_an_address_becomes_available(autojump_clock, monkeypatch):
     driver = Driver("0.0.0.0")
 
     def opened(_gossip, _known):

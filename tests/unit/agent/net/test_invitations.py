@@ -68,7 +68,7 @@ def tls_client(connection, version=ssl.TLSVersion.TLSv1_3):
 
 
 @pytest.mark.parametrize(("uses", "admitted"), [(1, 1), (3, 3), (None, 4)])
-async def test_simultaneous_joiners_are_counted_exactly(inviter, uses, admitted):
+async def test_invitation_use_limit_holds_for_simultaneous_joins(inviter, uses, admitted):
     assert await inviter.admitted_at_once(inviter.invitations.create_invitation(KEY, 60, uses), 4) == admitted
 
 
@@ -82,7 +82,7 @@ async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finis
         assert {await client.receive_some() for client in clients} == {b"+" + KEY, b"-"}
 
 
-async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monkeypatch):
+async def test_joins_beyond_the_connection_limit_are_rate_limited_and_all_succeed(inviter, monkeypatch):
     monkeypatch.setattr(tcp, "MAX_CONNECTIONS", 4)
     began = trio.current_time()
     assert await inviter.admitted_at_once(inviter.invitations.create_invitation(KEY, 60, None), 8) == 8
@@ -132,14 +132,14 @@ async def test_join_with_a_wrong_secret_or_certificate_fails_without_using_up_th
     assert await inviter.admits(voucher), "a secret that had arrived would have taken the only use"
 
 
-async def test_older_tls_is_refused(inviter):
+async def test_join_with_tls_1_2_is_refused(inviter):
     inviter.invitations.create_invitation(KEY, 60, 1)
     async with inviter.greeted() as client:
         with pytest.raises(trio.BrokenResourceError):
             await tls_client(client, ssl.TLSVersion.TLSv1_2).do_handshake()
 
 
-async def test_a_large_handshake_is_cut_off(inviter):
+async def test_oversized_tls_client_hello_closes_the_connection(inviter):
     inviter.invitations.create_invitation(KEY, 60, 1)
     # The first record of a ClientHello of 64 KiB, for whose rest OpenSSL would wait.
     record = bytes.fromhex("16 0301 4000 01 010000") + bytes(0x4000 - 4)

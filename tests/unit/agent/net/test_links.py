@@ -74,7 +74,7 @@ async def test_a_changed_route_over_the_same_interfaces_is_reported(machine, fou
     assert changes == [ORDINARY_LINK, VPN_LINK]
 
 
-async def test_the_watch_checks_the_interfaces_periodically(found, nursery, autojump_clock, monkeypatch):
+async def test_route_watcher_checks_the_interfaces_periodically(found, nursery, autojump_clock, monkeypatch):
     looks, looked = trio.open_memory_channel(0)
     monkeypatch.setattr(links, "vpn_and_thunderbolt_addresses", lambda: trio.from_thread.run(looks.send, None) or {})
     nursery.start_soon(found.watch_routes, lambda: None)
@@ -110,6 +110,6 @@ def test_the_route_to_this_machine_uses_its_own_address():
     assert interfaces.source_address_for("seed.example") is None
 
 
-def test_the_loopback_is_no_tunnel():
+def test_loopback_has_its_own_hardware_type_and_an_unknown_interface_has_none():
     assert interfaces.interface_hardware_type("lo") in (772, None)
     assert interfaces.interface_hardware_type("no such interface") is None

@@ -107,7 +107,7 @@ async def test_an_srv_record_with_too_many_targets_is_truncated(server):
     assert len(seeds.look_up_srv_targets(NAME, 5.0)) == seeds.MAX_TARGETS
 
 
-def test_junk_from_the_name_server_counts_as_a_missing_record(server):
+def test_malformed_dns_response_makes_the_srv_lookup_fail(server):
     server.junk = b"\xff" * 40
     with pytest.raises(seeds.SrvLookupFailed):
         seeds.look_up_srv_targets(NAME, 0.5)

@@ -160,7 +160,7 @@ def test_a_datagram_arrives_with_its_source_address(pairs):
     assert waiting(two) == []
 
 
-def test_a_flood_is_taken_in_bounded_bursts(pairs):
+def test_datagram_flood_is_read_in_batches_of_limited_size(pairs):
     one, two = pairs()[0], pairs()[0]
     for number in range(2 * MAX_DATAGRAMS_PER_TURN + 5):
         assert one.send(str(number).encode(), two.address)

@@ -41,7 +41,7 @@ def reasons_after(inodes, *free_inodes, reserve_mb=1000):
     return reasons
 
 
-def test_a_disk_with_few_inodes_is_full_until_it_has_twice_as_many():
+def test_disk_low_on_inodes_stays_full_until_it_has_twice_the_threshold_free():
     full = "/a has run out of inodes"
     assert reasons_after(10**6, 100, 99, None, 199, 200) == ["", full, full, full, ""]
     assert reasons_after(50, 1, 0, 2) == ["", full, ""]

@@ -35,7 +35,7 @@ def test_detected_inference_engines_and_models_are_converted_for_publishing():
     assert engines_from_sample(found(ollama_running=1, llama_server_port="x")) == Engines()
 
 
-def test_engines_survive_gossip():
+def test_engines_payload_round_trips_through_encoding():
     whole = engines_from_sample(found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True))
     assert EnginesPayload.decode(EnginesPayload(whole).encode()).engines == whole
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
@@ -66,7 +66,7 @@ def test_long_model_list_is_truncated_to_the_payload_size_limit():
     assert len(kept) > 30
 
 
-def test_a_section_longer_than_any_agent_sends_is_not_decoded():
+def test_engines_payload_over_4096_bytes_is_rejected():
     with pytest.raises(PayloadError, match="at most 4096"):
         EnginesPayload.decode(b"\x94\xc0\xc0\xc0\xdc\x07\xd0" + b"\x94\xa1a\xa1b\xc0\xc0" * 2000)
 
@@ -89,7 +89,9 @@ def test_malformed_engines_payload_is_rejected(junk):
         EnginesPayload.decode(junk)
 
 
-async def test_engines_are_published_on_change_and_only_after_one_was_found(nursery, autojump_clock, monkeypatch):
+async def test_engines_are_published_on_change_but_not_before_the_first_engine_is_found(
+    nursery, autojump_clock, monkeypatch
+):
     told, here = [], [found(ollama_running=False, llama_server_running=False)]
     looks = []
 
@@ -136,7 +138,7 @@ async def test_inference_engine_of_another_user_is_logged_as_info_instead_of_a_w
     assert [line["log_level"] for line in lines] == ["info", "warning"]
 
 
-async def test_a_user_that_a_reload_removes_is_no_longer_trusted(nursery, autojump_clock, monkeypatch):
+async def test_user_removed_from_engine_users_by_a_reload_is_no_longer_trusted(nursery, autojump_clock, monkeypatch):
     async def look(work, *arguments, **_):
         return work(*arguments)
 

@@ -67,7 +67,7 @@ def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
         ),
     ],
 )
-def test_a_simulated_node_has_the_gpu_of_its_labels(labels, facts):
+def test_simulated_node_gets_the_gpu_that_its_labels_describe(labels, facts):
     (device,) = expand_gpu_groups(simulated_gpus(labels))
     assert device.group.facts == facts
 

@@ -25,7 +25,7 @@ def touched(monkeypatch):
     return kinds
 
 
-async def test_a_real_node_opens_the_driver_and_runs_programs(touched):
+async def test_hardware_detection_on_a_real_node_opens_the_gpu_driver_and_runs_programs(touched):
     await detect_hardware(DetectConfig(labels_dir="", probes_dir=""))
     assert {"driver", "program"} <= touched
 

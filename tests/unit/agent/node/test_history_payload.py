@@ -25,12 +25,12 @@ def same(one, other):
 
 
 @pytest.mark.parametrize("node", [NODE, "by-name", ""])
-def test_a_history_survives_gossip(node):
+def test_history_payload_round_trips_through_encoding(node):
     told = history(node=node)
     assert same(HistoryPayload.decode(HistoryPayload(told).encode()).history, told)
 
 
-def test_ids_travel_as_sixteen_bytes():
+def test_node_ids_are_encoded_as_sixteen_raw_bytes():
     packed = HistoryPayload(history(node=NODE)).encode()
     assert packed.count(bytes.fromhex(NODE)) == 2
     assert NODE.encode() not in packed
@@ -38,12 +38,12 @@ def test_ids_travel_as_sixteen_bytes():
 
 @pytest.mark.parametrize("count", [10, 100, 2000])
 @pytest.mark.parametrize("length", [1, 128])
-def test_the_section_never_grows_past_its_bound(count, length):
+def test_history_payload_never_exceeds_its_size_limit(count, length):
     packed = HistoryPayload(history(count, model_name="\N{SNOWMAN}" * (length // 3), backend="b" * length)).encode()
     assert len(packed) <= HISTORY_BYTES
 
 
-def test_a_section_longer_than_any_agent_sends_is_not_decoded():
+def test_history_payload_over_4096_bytes_is_rejected():
     run = [b"n" * 16, "a", "", "", "", 1, True, 1, 1, 1, 1, 0]
     with pytest.raises(PayloadError, match="at most 4096"):
         HistoryPayload.decode(msgpack.packb([1, [run] * 400, []]))

@@ -194,7 +194,7 @@ def test_workers_that_fit_the_quota_while_starting_also_fit_when_ready(runtimes)
     assert len(runtimes.ready_runtimes) == 48
 
 
-def test_a_worker_ends_with_its_claim(runtimes):
+def test_worker_is_withdrawn_when_its_claim_ends(runtimes):
     with runtimes.register(attrs.evolve(RAY, claim_id="c")), runtimes.register(attrs.evolve(RAY, instance="2")):
         runtimes.withdraw_for_claim("c")
         assert [runtime.instance for runtime in runtimes.ready_runtimes] == ["2"]

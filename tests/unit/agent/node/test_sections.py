@@ -108,13 +108,13 @@ def test_malformed_schedule_is_rejected_with_the_field_name(fields, place):
         SchedulePayload.decode(msgpack.packb(fields))
 
 
-def test_the_longest_name_fits():
+def test_node_name_of_253_characters_round_trips():
     payload = RecordPayload("x" * 253, "1", MACHINE)
     assert RecordPayload.decode(payload.encode()).name == "x" * 253
 
 
 @pytest.mark.parametrize("length", range(40))
-def test_a_record_cut_anywhere_is_refused(length):
+def test_truncated_node_record_is_rejected(length):
     whole = RecordPayload("node-1", "0.1.0", MACHINE).encode()
     with pytest.raises(PayloadError):
         RecordPayload.decode(whole[:length])
@@ -127,6 +127,6 @@ def test_payload_with_an_unhashable_map_key_is_rejected(key):
         SchedulePayload.decode(b"\x93" + odd)
 
 
-def test_bytes_after_the_value_are_refused():
+def test_payload_with_trailing_bytes_is_rejected():
     with pytest.raises(PayloadError, match="not msgpack"):
         SchedulePayload.decode(SchedulePayload().encode() + b"\0")

@@ -46,7 +46,7 @@ def test_undetected_metrics_are_unknown_in_the_gossiped_vitals():
 
 @pytest.mark.parametrize("key", FOUND)
 @pytest.mark.parametrize("junk", ["many", True, ""])
-def test_a_value_of_another_kind_is_unknown(key, junk):
+def test_metric_value_of_the_wrong_type_is_treated_as_unknown(key, junk):
     without = {name: value for name, value in FOUND.items() if name != key}
     assert to_gossip_vitals({**FOUND, key: junk}, 0) == to_gossip_vitals(without, 0)
 
@@ -55,7 +55,7 @@ def test_a_value_of_another_kind_is_unknown(key, junk):
     ("some", "level"),
     [(0, "none"), (99, "none"), (100, "low"), (499, "low"), (500, "medium"), (1499, "medium"), (1500, "high")],
 )
-def test_memory_pressure_has_four_levels(some, level):
+def test_psi_memory_value_maps_to_none_low_medium_or_high_pressure(some, level):
     assert to_placement_vitals(to_gossip_vitals({"psi_memory_some_avg10_centi": some}, 0)).pressure == level
 
 
@@ -80,7 +80,7 @@ def test_simulated_machine_reports_zero_load_and_the_memory_from_its_labels():
     assert to_gossip_vitals(simulated_vitals({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None
 
 
-def test_a_quantity_has_one_name_in_detection_gossip_and_placement():
+def test_vitals_fields_have_the_same_names_in_detection_gossip_and_placement():
     placed = set(attrs.fields_dict(NodeVitals))
     assert set(attrs.fields_dict(Vitals)) - {"counter"} == placed
     assert placed - set(VITALS) == {"reserved_mb", "pressure"}, "only the agent's own fields are not in the registry"

@@ -59,7 +59,7 @@ def test_invalid_frame_raises_bad_frame_with_an_explanation(data, says):
         reader.next_message()
 
 
-def test_a_broken_stream_stays_broken_and_holds_no_memory():
+def test_frame_reader_keeps_failing_and_buffers_nothing_after_a_bad_frame():
     reader = FrameReader(REQUEST_BYTES)
     reader.feed(encode({"id": 1}, REQUEST_BYTES) + b"\xff" * 100)
     assert reader.next_message() == {"id": 1}
@@ -70,7 +70,7 @@ def test_a_broken_stream_stays_broken_and_holds_no_memory():
     assert reader.pending == 0
 
 
-def test_deep_nesting_is_a_typed_error():
+def test_deeply_nested_message_raises_bad_frame():
     payload = b"\x81\xa1a" + b"\x91" * 100_000 + b"\x00"
     reader = FrameReader(REQUEST_BYTES)
     reader.feed(len(payload).to_bytes(4, "little") + payload)

@@ -147,7 +147,7 @@ HOST = NodeMemory(total_mb=100_000, available_mb=100_000, swap_mb=8000)
         ("/user.slice", "user.slice", V2, HOST),
     ],
 )
-def test_the_limit_of_a_container_is_the_memory_of_the_node(node, tmp_path, own, limited, files, expected):
+def test_container_cgroup_limit_is_reported_as_the_nodes_memory(node, tmp_path, own, limited, files, expected):
     node.cgroup, node.swap_kb = own, HOST.swap_mb << 10
     (tmp_path / limited).mkdir(parents=True, exist_ok=True)
     for name, value in files.items():
@@ -211,7 +211,7 @@ def measurements(available_at, cpu_s, seconds, size_at=lambda now: 1000 * now):
     return times
 
 
-def test_a_growing_job_is_measured_with_a_hundredth_of_a_core_at_most():
+def test_measuring_a_jobs_memory_uses_at_most_one_percent_of_a_core():
     assert measurements(lambda _: 500, cpu_s=0.001, seconds=7) == [2, 4, 6]
     assert measurements(lambda _: 500, cpu_s=0.5, seconds=110) == [2, 52, 102]
 

@@ -32,7 +32,7 @@ def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monk
 @pytest.mark.parametrize(
     "entry", [psutil_fallback.process_entry, processes._read_process_entry], ids=["psutil", "proc"]
 )
-def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
+def test_process_lookup_distinguishes_a_running_a_zombie_and_a_reaped_child(entry):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as child:
         alive = entry(child.pid)
         assert (alive.parent, alive.group, alive.is_zombie) == (os.getpid(), child.pid, False)

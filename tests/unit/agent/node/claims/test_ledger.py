@@ -78,7 +78,7 @@ def test_granted_resources_stay_reserved_until_expiry_or_release(ledger):
         ({"any_gpus": 2}, "not enough GPUs: 2 requested, 1 of 2 free"),
     ],
 )
-def test_a_gpu_is_granted_once(ledger, wanted, why):
+def test_claim_is_denied_if_its_gpus_are_already_held_or_do_not_exist(ledger, wanted, why):
     ledger.grant(asked("a", gpus=(0,)), gpus(2), 0.0)
     with pytest.raises(ClaimDenied, match=why):
         ledger.grant(asked("b", **wanted), gpus(2), 0.0)
@@ -108,7 +108,7 @@ def test_gpus_that_do_not_suit_are_not_taken(ledger):
         ledger.grant(asked(any_gpus=2, requirement=parse_requirement("gpu[vram_mb>=40GiB]")), MIXED, 0.0)
 
 
-def test_a_gpu_that_has_another_index_by_now_is_the_same_by_its_uuid(ledger):
+def test_claimed_gpu_is_tracked_by_uuid_after_its_index_changes(ledger):
     claim = ledger.grant(asked("a", gpus=("GPU-b",)), MIXED, 0.0)
     assert (
         ledger.find_existing_claim(asked("a", gpus=("GPU-b",)))
@@ -179,7 +179,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
     ledger.grant(asked("b", uid=1001), (), 0.0)
 
 
-def test_the_ledger_has_a_size_limit(ledger):
+def test_claim_is_denied_while_the_ledger_is_at_its_size_limit(ledger):
     for number in range(MAX_CLAIMS):
         ledger.grant(asked(f"a{number}", uid=number), (), 0.0)
     with pytest.raises(ClaimDenied, match="which is the limit"):
@@ -219,7 +219,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_no_gpu_is_ever_held_twice_and_fences_only_grow(steps):
+def test_random_operations_never_grant_a_gpu_twice_or_reuse_a_fencing_token(steps):
     ledger, now, fences = BookedLedger(), 0.0, [0]
     for what, claim_id, any_gpus, named in steps:
         now += 7.0

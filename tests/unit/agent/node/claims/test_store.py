@@ -72,7 +72,7 @@ async def test_a_restart_after_any_change_finds_the_same_ledger(start, seed):
         claims = again if action == 7 else claims
 
 
-async def test_a_repeated_release_is_known_after_a_restart(start):
+async def test_id_of_a_released_claim_is_remembered_after_a_restart(start):
     await grant(claims := start(), *"ab")
     await claims.release("b")
     assert "b" in start().ended_ids
@@ -105,7 +105,7 @@ async def test_change_log_of_an_older_snapshot_is_not_replayed(start, state, log
 
 
 @pytest.mark.parametrize("damage", [lambda text: text[:-20], lambda text: text.replace(b'"c"', b'"x"')])
-async def test_a_damaged_line_is_reported_and_its_fence_is_not_used_again(start, state, log, damage):
+async def test_damaged_change_log_line_is_reported_and_its_fencing_token_is_not_reused(start, state, log, damage):
     await grant(claims := start(), *"abc")
     log.write_bytes(damage(log.read_bytes()))
     again = start()
@@ -123,7 +123,7 @@ async def test_a_damaged_line_is_reported_and_its_fence_is_not_used_again(start,
         lambda log: log.with_suffix(".json").unlink(),
     ],
 )
-async def test_a_log_that_is_lost_as_a_whole_is_reported(start, state, log, damage):
+async def test_missing_or_unusable_change_log_is_reported_as_lost_changes(start, state, log, damage):
     await grant(claims := start(), *"abc")
     damage(log)
     assert start().ledger.fence >= claims.ledger.fence
@@ -185,7 +185,7 @@ async def test_claims_are_dropped_only_if_the_container_boot_id_is_known_to_have
     assert ids(start()) == kept
 
 
-async def test_a_deleted_log_is_not_written_to(start, log):
+async def test_claims_survive_a_restart_although_the_change_log_was_deleted_while_running(start, log):
     await grant(claims := start(), *"ab")
     log.unlink()
     await grant(claims, "c")
@@ -227,7 +227,7 @@ async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatc
     assert ids(start()) == "abc"
 
 
-async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypatch):
+async def test_interval_between_ledger_snapshots_grows_with_the_number_of_claims(start, state, monkeypatch):
     monkeypatch.setattr(store, "_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM", 100)
     await grant(claims := start(), *"ab")
     await claims._store.rewrite_if_due()
@@ -255,7 +255,7 @@ async def test_renewals_blocked_by_a_snapshot_write_resume_together(start):
     assert {claims.seconds_left(claim) for claim in start().ledger} == {500.0}
 
 
-async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start, monkeypatch):
+async def test_change_whose_write_was_cancelled_is_stored_by_the_next_write(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
     monkeypatch.setattr(store, "_preemption_count", int)
     await grant(claims := start(), *"ab")

@@ -42,7 +42,7 @@ def held(epoch=1, **changes):
     return StoredKeys(document=document(epoch), **changes)
 
 
-def test_epochs_wrap_around():
+def test_key_epoch_wraps_around_to_1_after_its_maximum():
     assert [next_epoch(0), next_epoch(1), next_epoch(LAST - 1), next_epoch(LAST)] == [1, 2, LAST, 1]
     assert epoch_distance(1, LAST) == 1
     assert epoch_distance(LAST, 1) > EPOCH_LIMIT // 2
@@ -84,7 +84,7 @@ def test_new_node_accepts_a_far_key_epoch_only_if_seeds_or_the_majority_confirm_
     assert verdict is (KeyDocumentVerdict.FOLLOW if follows else KeyDocumentVerdict.FAR)
 
 
-def test_key_document_is_unproven_if_any_field_changed_or_the_signing_key_is_unknown():
+def test_key_document_fails_verification_if_a_field_changed_or_the_signing_key_is_unknown():
     good = document(2, (NEW, OLD), (NEW,))
     assert judge_key_document(good, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
     assert judge_key_document(good, held(), [NEW], []) is KeyDocumentVerdict.UNPROVEN
@@ -147,7 +147,7 @@ def test_a_leaked_key_can_be_removed_while_an_attacker_uses_it(cluster):
     assert cluster.rings() == [(LATER,)] * 3, "further rotations work"
 
 
-def test_a_ring_that_an_attacker_filled_accepts_the_key_of_an_operator(cluster):
+def test_keyring_filled_by_an_attacker_still_accepts_the_operators_key(cluster):
     """A ring has at most eight keys. An attacker with a leaked key sends that many, and repeatedly new ones."""
     nodes = [cluster.add(number) for number in (1, 2, 3)]
 
@@ -188,7 +188,7 @@ def test_stored_key_ranks_stay_bounded_under_a_flood_of_forged_keys(cluster, sta
     assert stored["ranks"][key_id(NEW)] == 1
 
 
-def test_an_epoch_at_the_end_of_the_field_blocks_no_rotation(cluster):
+def test_forged_maximum_epoch_does_not_block_key_rotation(cluster):
     one, two = cluster.add(1), cluster.add(2)
     one.install(key_text(NEW))
     cluster.spread()
@@ -239,7 +239,7 @@ def test_far_epoch_reported_by_a_seed_or_majority_is_trusted_only_after_repeated
 
 
 @pytest.mark.parametrize("port", [None, 2], ids=["at silent addresses", "at the address of the seed"])
-def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
+def test_forged_cluster_members_cannot_confirm_a_key_epoch(cluster, monkeypatch, port):
     one, *_ = [cluster.add(number) for number in range(1, 9)]
     one.reports.seeds = one.reports.answered_addresses = lambda: [("10.0.0.1", 2)]
     cluster.spread()
@@ -294,7 +294,7 @@ def test_a_refused_removal_stays_refused_after_a_restart(cluster, state):
     assert cluster.add(1, state=state).ring.keys == (OLD, NEW)
 
 
-def test_a_rotation_to_the_key_of_an_operator_replaces_that_of_an_attacker(cluster):
+def test_operators_key_rotation_replaces_an_attackers_rotation(cluster):
     one, two, attacker = (cluster.add(number) for number in (1, 2, 3))
     attacker.rotate(key_text(EVIL), None)
     cluster.spread()
@@ -305,7 +305,7 @@ def test_a_rotation_to_the_key_of_an_operator_replaces_that_of_an_attacker(clust
     assert two.key_distribution().target == key_id(NEW)
 
 
-def test_a_key_of_an_attacker_gains_no_rank_from_the_rotation_that_removes_it(cluster):
+def test_attackers_key_gains_no_authority_from_the_operators_rotation(cluster):
     """Only the first node has heard the attacker. The second one gets the attacker's key with the rotation."""
     one = cluster.add(1)
     forged(cluster, 1, (OLD, EVIL), (EVIL,))
@@ -318,7 +318,7 @@ def test_a_key_of_an_attacker_gains_no_rank_from_the_rotation_that_removes_it(cl
     assert cluster.rings() == [(OLD, EVIL, NEW)] * 2
 
 
-def test_a_sent_key_with_the_same_id_does_not_replace_that_of_an_operator(cluster):
+def test_gossiped_key_with_a_colliding_id_does_not_replace_the_operators_key(cluster):
     """An id has 32 bits, so an attacker can search for another key that has it."""
     ours, twin = (number.to_bytes(32, "big") for number in (15617, 118855))
     assert key_id(ours) == key_id(twin)

@@ -55,7 +55,7 @@ def test_removed_key_still_decrypts_and_is_reported_during_the_grace_period(clus
     assert cluster.rings() == [(NEW, OTHER)] * 2, "the removed key does not return with the next change"
 
 
-def test_a_key_that_is_removed_now_decrypts_no_more_frames(cluster):
+def test_key_removed_with_now_leaves_every_keyring_without_a_grace_period(cluster):
     one, two = cluster.add(1, OLD, NEW), cluster.add(2, OLD, NEW)
     cluster.spread()
     one.remove(key_id(NEW), now=True)

@@ -34,7 +34,7 @@ def forge(cluster):
     return send
 
 
-def test_a_forged_rotation_to_the_new_key_does_not_replace_that_of_the_operator(cluster, nodes, forge):
+def test_forged_rotation_to_the_new_key_does_not_override_the_operators_rotation(cluster, nodes, forge):
     forge(nodes[0], 1, (NEW, OLD), target=key_id(NEW))
     nodes[0].rotate(None, key_id(NEW))
     cluster.spread()
@@ -75,7 +75,7 @@ def test_node_with_only_the_new_key_can_activate_it_cluster_wide(cluster, nodes,
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
 
 
-def test_leaked_key_gains_no_rank_when_the_new_key_is_added_to_the_same_file(cluster, state, forge):
+def test_leaked_key_gains_no_authority_when_the_new_key_is_added_to_the_same_file(cluster, state, forge):
     cluster.add(1, state=state)
     node = cluster.add(1, NEW, OLD, state=state)
     node.rotate(None, key_id(NEW))

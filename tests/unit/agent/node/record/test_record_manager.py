@@ -135,7 +135,7 @@ async def test_labels_set_at_run_time_override_configured_and_detected_ones(make
 # Labels set at run time
 
 
-async def test_labels_outlive_the_process(make, published):
+async def test_run_time_labels_survive_an_agent_restart(make, published):
     first = await make({"region": "eu"})
     first.set_labels({"region": "us", "spot": True, "price": 3})
     second = await make({"region": "eu"})
@@ -160,7 +160,7 @@ async def test_one_invalid_label_rejects_the_whole_update(make, published, state
     assert (own_record.operator_labels, published, state.load("labels")) == ({}, [], None)
 
 
-async def test_a_record_too_big_to_spread_is_refused_and_nothing_changes(make, published, state):
+async def test_labels_beyond_the_record_size_limit_are_refused_and_not_stored(make, published, state):
     own_record = await make()
     own_record.set_labels({"kept": 1})
     with pytest.raises(Refused, match=r"may use 8192 bytes of the record; only 81\d\d bytes are left"):
@@ -176,7 +176,7 @@ async def test_a_record_that_gossip_cannot_send_is_not_kept(make, state, monkeyp
     assert (own_record.operator_labels, state.load("labels")) == ({}, None)
 
 
-async def test_labels_that_cannot_be_stored_are_taken_back(make, published, state, monkeypatch):
+async def test_label_change_is_rolled_back_if_it_cannot_be_stored(make, published, state, monkeypatch):
     own_record = await make()
     own_record.set_labels({"zone": "a"})
 
@@ -320,7 +320,7 @@ async def test_simulated_machine_reads_label_files_only_from_an_explicit_directo
     assert ["100 labels make the record too large" in str(warning) for warning in own_record.warnings] == [True]
 
 
-async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_later(
+async def test_startup_does_not_wait_for_slow_probe_programs_and_publishes_their_labels_later(
     detected, monkeypatch, tmp_path, autojump_clock
 ):
     """A program in probes.d that hung once delayed the start by 6 s."""
@@ -377,7 +377,7 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     assert len(sizes) == 3
 
 
-async def test_without_a_directory_of_programs_a_slow_detection_runs_once(monkeypatch, tmp_path, autojump_clock):
+async def test_slow_detection_is_not_repeated_without_a_probes_directory(monkeypatch, tmp_path, autojump_clock):
     """An empty `probes_dir` was taken for the working directory, and its files for hook programs."""
     (tmp_path / "file").touch()
     monkeypatch.chdir(tmp_path)

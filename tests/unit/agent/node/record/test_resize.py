@@ -78,7 +78,7 @@ def guest(monkeypatch):
         ({MEMINFO: meminfo(4), "/run/systemd/container": "lxc\n"}, (4096, 4096, 4, 4000)),
     ],
 )
-async def test_a_new_size_is_published_once(guest, files, size):
+async def test_change_in_cpus_or_memory_is_published_once(guest, files, size):
     await guest.start()
     assert [await guest.change(each) for each in ({}, files, {})] == [[], [size], []]
 

@@ -59,7 +59,7 @@ async def test_changes_apply_in_order_once_they_are_stored_and_a_failed_one_chan
     assert letters.memory == letters.disk == "abc"
 
 
-async def test_cancelled_changes_are_finished(letters):
+async def test_queued_changes_are_still_stored_after_their_callers_are_cancelled(letters):
     async with trio.open_nursery() as nursery:
         await letters.start(nursery, "ab")
         nursery.cancel_scope.cancel()
@@ -87,7 +87,7 @@ async def test_blocking_change_keeps_memory_and_disk_consistent_at_any_step_of_a
         assert (result, letters.results["a"], letters.memory) in {("ab", "a", "ab"), ("b", "ba", "ba")}
 
 
-async def test_a_change_needs_no_token_of_the_default_limiter(letters):
+async def test_change_is_stored_while_trios_default_thread_limiter_is_exhausted(letters):
     limiter = trio.to_thread.current_default_thread_limiter()
     limiter.total_tokens = 1
     letters.disk_works.set()

@@ -32,7 +32,7 @@ def test_state_is_stored_where_a_directory_cannot_be_flushed(tmp_path, fail_flus
 
 
 @pytest.mark.parametrize(("is_affected", "code"), [(stat.S_ISDIR, errno.EIO), (stat.S_ISREG, errno.EINVAL)])
-def test_any_other_failed_flush_fails_the_save(tmp_path, fail_flush, is_affected, code):
+def test_save_fails_on_a_directory_fsync_eio_or_a_file_fsync_einval(tmp_path, fail_flush, is_affected, code):
     with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
         fail_flush(is_affected, code)
         with pytest.raises(StateUnusable, match=os.strerror(code)):

@@ -162,7 +162,7 @@ def test_a_kill_during_a_save_leaves_one_of_the_saved_values(where, state):
 # Damage
 
 
-def test_a_file_cut_at_any_length_is_set_aside_and_reported(state):
+def test_state_file_truncated_at_any_length_is_renamed_as_damaged_and_reported(state):
     state.save("peers", [["10.0.0.7", 7931]])
     file = state.path / "peers.json"
     whole = file.read_bytes()
@@ -178,7 +178,7 @@ def test_a_file_cut_at_any_length_is_set_aside_and_reported(state):
     assert state.warnings == [], "what was set aside is reported once"
 
 
-def test_an_identity_cut_at_any_length_starts_a_new_node(where, machine, monkeypatch):
+def test_identity_file_truncated_at_any_length_gives_a_new_node_id(where, machine, monkeypatch):
     monkeypatch.setattr(state_module.os, "fsync", lambda _handle: None)  # skips hundreds of slow writes
     before, _ = started(where)
     file = where / "identity.json"
@@ -330,7 +330,7 @@ def test_the_generation_rises_also_within_a_millisecond_and_with_the_clock_a_day
     assert generations == [NOW_MS, NOW_MS + 1, NOW_MS + 2, NOW_MS + 3, NOW_MS + 4]
 
 
-def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
+def test_generation_is_saved_to_disk_before_the_identity_is_returned(state, machine):
     identity = create_identity_for_new_run(state, NOW_MS)
     stored = json.loads((state.path / "identity.json").read_text())["value"]
     del stored["boot"]
@@ -385,7 +385,7 @@ def test_missing_machine_id_does_not_change_the_node_id(where, machine, unknown)
     assert started(where)[0].node_id == first.node_id
 
 
-def test_without_a_directory_each_start_is_a_new_node():
+def test_each_start_gets_a_new_node_id_without_a_state_directory():
     first, second = create_identity_for_new_run(None, NOW_MS), create_identity_for_new_run(None, NOW_MS)
     assert first.node_id != second.node_id
     assert first.generation == second.generation == NOW_MS
@@ -442,7 +442,7 @@ def test_failed_save_raises_an_error_that_names_the_file(state):
         state.save("labels", {})
 
 
-def test_the_directory_is_closed_to_others(where, state):
+def test_state_directory_grants_no_permissions_to_other_users(where, state):
     assert where.stat().st_mode & 0o007 == 0
 
 
@@ -525,7 +525,7 @@ def test_a_file_of_another_user_is_ignored(where):
     again.close()
 
 
-def test_a_file_that_this_user_may_not_read_is_set_aside(where, monkeypatch):
+def test_state_file_without_read_permission_is_renamed_as_damaged(where, monkeypatch):
     """After root had restored one file from a backup, each start once ended with exit code 77."""
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
@@ -627,7 +627,7 @@ def test_state_directory_later_replaced_by_another_users_symlink_is_not_written_
     assert list(precious.iterdir()) == []
 
 
-def test_a_rename_between_the_check_and_the_write_changes_nothing(where, state, tmp_path, monkeypatch):
+def test_save_writes_to_the_original_directory_if_a_symlink_replaces_it_mid_write(where, state, tmp_path, monkeypatch):
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     real_fchmod = os.fchmod
