@@ -27,7 +27,7 @@ def global_functions(source):
     return used - GENERATOR_CLASSES
 
 
-def test_no_module_uses_the_global_generator():
+def test_no_module_uses_the_global_random_generator():
     sources = {path: path.read_text() for package in PACKAGES for path in (TREE / package).rglob("*.py")}
     found = [path for path, source in sources.items() if "random" in source and global_functions(source)]
     assert found == [], "use random.SystemRandom(), or take a Random as an argument"

@@ -43,7 +43,7 @@ def test_every_link_and_anchor_resolves(page):
     assert list(broken(pages.TREE / page)) == []
 
 
-def test_a_missing_file_or_heading_is_found(tmp_path):
+def test_link_check_detects_a_link_to_a_missing_file_or_heading(tmp_path):
     page = tmp_path / "a.md"
     page.write_text("# A `b.d` c\n```\n# code\n```\n[`a`](a.md#a-bd-c) [b](b.md) [c](#code) `[d](e)`\n")
     assert list(broken(page)) == ["b.md", "#code"]

@@ -44,11 +44,11 @@ def test_lock_files_pin_every_project_requirement_with_hashes(file, wanted):
     )
 
 
-def test_lock_file_pins_the_same_versions_as_the_runtime_lock_file():
+def test_locked_test_requirements_pin_the_same_versions_as_the_runtime_requirements():
     run, test = locked("requirements.txt"), locked("requirements-test.txt")
     assert {key: str(test[key][0]) for key in run} == {key: str(requirement) for key, (requirement, _) in run.items()}
 
 
-def test_a_lock_file_works_through_any_index():
+def test_lock_files_contain_no_package_index_urls():
     for file in ("requirements.txt", "requirements-test.txt", "requirements-site.txt"):
         assert "://" not in (TREE / "deploy" / file).read_text()

@@ -86,7 +86,9 @@ async def test_actor_that_reports_ready_while_the_agent_is_down_is_ready_after_t
 
 
 @pytest.mark.parametrize("grace", [0, 60])
-async def test_the_signal_to_stop_is_retried_until_the_holders_node_answers(open_lab, monkeypatch, grace):
+async def test_stop_signal_for_a_cancelled_claim_is_retried_until_the_holders_node_responds(
+    open_lab, monkeypatch, grace
+):
     async def lossy(handle, node, call, *more):
         if call == "signal" and losses:
             raise losses.pop()

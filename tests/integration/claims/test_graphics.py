@@ -63,7 +63,7 @@ async def test_integrated_gpu_that_can_run_models_is_granted_like_a_discrete_gpu
         assert await reserve(lab) == ["pi"]
 
 
-async def test_integrated_graphics_are_granted_to_requests_that_do_not_wait_or_select_or_need_them(home):
+async def test_integrated_graphics_are_granted_without_wait_when_selected_or_when_a_group_needs_them(home):
     async with home() as (lab, _):
         for wanted in ({"wait_s": 0}, {"requirement": "gpu_count>=1"}, {"node": "pi"}, {"requirement": "kind!=rtx"}):
             assert await reserve(lab, **wanted) == ["pi"], wanted

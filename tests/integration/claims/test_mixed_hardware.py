@@ -430,7 +430,7 @@ async def test_groups_and_random_picks_use_integrated_graphics_only_when_discret
 
 
 @pytest.mark.parametrize(("requirement", "on_cards"), [("", 2), ("gpu_count>=1", 1)])
-async def test_group_granted_after_waiting_uses_no_more_integrated_graphics_than_needed(
+async def test_waiting_spread_group_fills_discrete_gpus_first_unless_a_requirement_selects_integrated_graphics(
     open_cluster, monkeypatch, requirement, on_cards
 ):
     for limit in (

@@ -73,7 +73,7 @@ async def test_each_placement_rule_gives_the_expected_racks_or_a_reason(open_rac
             assert words in said
 
 
-async def test_anti_affinity_waits_for_a_busy_rack_and_spread_warns(open_racks):
+async def test_with_a_busy_rack_anti_affinity_waits_but_spread_is_granted_with_a_warning(open_racks):
     async with open_racks(a1=2, b1=1) as lab:
         await fill(lab, "b1")
         racks, answer = await reserve(lab, 2, SPREAD, wait_s=True)

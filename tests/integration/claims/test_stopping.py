@@ -130,7 +130,9 @@ async def test_the_claim_of_a_worker_that_exits_at_once_is_free_when_cancel_retu
         assert (await lab["desk"].claim("actor", node="box", gpus=1)).granted
 
 
-async def test_cancel_waits_only_for_the_first_of_a_services_slow_workers(open_lab, monkeypatch):
+async def test_cancel_does_not_wait_for_a_worker_when_another_worker_of_its_service_is_still_stopping(
+    open_lab, monkeypatch
+):
     async with open_lab(box=2) as lab, lab["box"].reserve(gpus=1) as first, lab["box"].reserve(gpus=1) as second:
         with serving(lab, first), serving(lab, second):
             await lab["box"].cancel(first.claim_id)

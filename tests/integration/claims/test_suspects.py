@@ -102,7 +102,7 @@ async def test_grant_from_a_retried_suspect_node_survives_the_withdrawal_of_the_
 @pytest.mark.parametrize(
     "wanted", [{"gpus": 2}, {"gpus": 1, "options": {"key": "user-42"}}, {"cpus": 1, "copies": 2}], ids=str
 )
-async def test_a_claim_without_an_alternative_waits_for_the_suspect(open_gap, wanted):
+async def test_request_without_an_alternative_node_waits_for_the_suspect_node_to_respond(open_gap, wanted):
     async with open_gap() as (lab, gap, end_after):
         end_after(claims=1)
         assert (await lab.call("desk", "reserve", claim_id="x", requirement="gpu_nvidia", **wanted))["ok"]

@@ -134,7 +134,9 @@ async def test_request_waiting_for_a_model_is_granted_a_gpu_with_the_models_memo
         assert 8 * 1024 < claim["gpu_memory_mb"] < 16 * 1024
 
 
-async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab, monkeypatch):
+async def test_fifty_waiting_requests_on_four_nodes_are_granted_promptly_and_roughly_in_arrival_order(
+    open_lab, monkeypatch
+):
     # Each round waits for renewals, so they come more often. The lease is the usual one.
     monkeypatch.setattr(
         waitlist.Waitlist, "renew_intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2)
@@ -248,7 +250,7 @@ async def test_request_over_the_per_user_wait_queue_limit_is_refused_with_the_re
 @pytest.mark.parametrize(
     ("asker", "call", "copies"), [("desk", "reserve", 1), ("box", "reserve_held", 1), ("desk", "reserve_held", 2)]
 )
-async def test_a_wait_that_is_cancelled_at_any_step_of_its_grant_leaks_nothing(open_lab, asker, call, copies):
+async def test_waiting_request_cancelled_at_any_step_of_its_grant_leaks_no_claim(open_lab, asker, call, copies):
     async with open_lab(desk=1, box=1) as lab:
         wanted = {"gpus": 1, "copies": copies, **({"node": "box"} if copies == 1 else {})}
 
@@ -283,7 +285,7 @@ async def test_a_wait_that_is_cancelled_at_any_step_of_its_grant_leaks_nothing(o
             steps += 1 + steps // 3
 
 
-async def test_a_wait_that_times_out_during_its_grant_leaks_nothing(open_lab, monkeypatch):
+async def test_waiting_request_that_times_out_during_its_grant_leaks_no_claim(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         answers, books = {}, lab.books("box")
         await lab.call("box", "claim", claim_id="first", gpus=1)

@@ -269,7 +269,7 @@ async def test_sorting_by_a_label_that_no_node_has_warns(shoal, labelled, comman
     assert "sorted by one key" in (await warnings("label:zone,cpus"))[0]
 
 
-async def test_a_limit_warns_only_if_it_hides_a_node_that_sorts_earlier(shoal, labelled):
+async def test_find_limit_warns_only_when_it_hides_a_node_that_sorts_earlier(shoal, labelled):
     async def first(*options):
         code, out, err = await shoal("find", "--limit", "1", *options, "-o", "name")
         assert code == 0

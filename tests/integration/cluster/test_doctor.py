@@ -82,7 +82,7 @@ async def test_doctor_reports_isolated_cpus_and_suggests_a_reserve_cpus_value(mo
     assert "reserve.cpus = 3 " in remark.todo
 
 
-async def test_a_memory_limit_of_the_service_is_named_and_fails_no_check(monkeypatch, tmp_path):
+async def test_doctor_reports_the_systemd_memory_limit_without_failing_a_check(monkeypatch, tmp_path):
     limit = cgroup.MemoryLimit(64 << 20, "/sys/fs/cgroup/system.slice/shoal.service/memory.max", 2)
     monkeypatch.setattr(cgroup, "memory_limits", lambda *_: [limit])
     monkeypatch.setattr(survey, "PROBES", {"memory": survey.PROBES["memory"]})

@@ -52,7 +52,7 @@ def fault_at(entry, cluster, condition, deadline):
 
 @pytest.mark.parametrize("seed", range(int(FIRST_SEED), int(LAST_SEED or FIRST_SEED) + 1))
 @pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry.name.replace(" ", "_"))
-def test_a_condition_is_obeyed_or_named_in_a_warning(entry, seed, cluster):
+def test_every_entry_point_obeys_each_placement_condition_or_warns_about_it(entry, seed, cluster):
     conditions = sample_for(entry, seed)
     assert conditions
     for condition in conditions:

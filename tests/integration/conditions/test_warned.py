@@ -181,7 +181,7 @@ def test_questionable_request_gets_exactly_one_warning_and_its_corrected_form_ge
 
 
 @pytest.mark.parametrize("handle", ["client", "aio", "replica", "aio replica", "embedded"])
-def test_a_call_that_returns_a_list_logs_a_warning_once_and_a_hint_never(cluster, caplog, handle):
+def test_list_returning_methods_log_a_repeated_warning_once_and_log_no_hints(cluster, caplog, handle):
     shoal = cluster.handles[handle]
     value_warnings._log_warning_once.cache_clear()
     for _ in range(2):

@@ -328,7 +328,7 @@ def test_client_accepts_path_and_node_objects_and_rejects_non_mapping_options(co
             client.find(key="user-42", options=3)
 
 
-def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatch):
+def test_events_method_merges_a_multi_page_snapshot_into_one_event(config, monkeypatch):
     monkeypatch.setattr("shoal.agent.api.answer_forms.PAGE_ROWS", 1)
     monkeypatch.setattr("shoal.gossip.membership.leave._LINGER_SECONDS", 0.04)
     with AgentThread(config()) as one, AgentThread(config("two")) as two:

@@ -86,7 +86,9 @@ def test_a_callback_that_is_unsubscribed_during_a_write_gets_no_delayed_change(a
     assert "runtimes" not in kinds
 
 
-def test_a_second_write_neither_blocks_the_loop_nor_delays_the_callbacks_further(agent, during_write, monkeypatch):
+def test_second_write_blocks_neither_the_event_loop_nor_callbacks_delayed_by_the_first_write(
+    agent, during_write, monkeypatch
+):
     is_called = threading.Event()
     agent.on_change(lambda change: change.kind == "runtimes" and is_called.set())
     replace = os.replace

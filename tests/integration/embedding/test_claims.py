@@ -96,7 +96,7 @@ async def test_place_with_claim_does_not_contact_nodes_with_too_few_gpus(pair):
         assert (placed.denied, placed.explanation.verdict) == ((), "infeasible")
 
 
-async def test_an_embedded_agent_drains_another_node_which_learns_reason_and_deadline(pair):
+async def test_node_drained_by_a_remote_embedded_agent_gets_the_reason_and_deadline(pair):
     async with pair(sealed=True) as (_, first, second):
         with second.changes() as changes, trio.fail_after(PATIENCE):
             await trio.to_thread.run_sync(lambda: first.drain("two", reason="new kernel", deadline_s=600))
@@ -220,7 +220,7 @@ async def test_a_hold_raises_the_error_of_its_block_unchanged(pair):
         assert await second.claims() == []
 
 
-async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_lost(pair, monkeypatch):
+async def test_embedded_hold_renews_a_short_claim_and_reports_claim_lost_on_release(pair, monkeypatch):
     monkeypatch.setattr("shoal.agent.node.claims.ledger.TENTATIVE_CLAIM_SECONDS", 3.0)
     async with pair() as (_, first, second), first.hold("a", node="two", hold=True):
         with first.changes() as changes, trio.fail_after(PATIENCE):
@@ -232,7 +232,7 @@ async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_
 
 
 @pytest.mark.parametrize("way", ["blocking", "asyncio"])
-async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkeypatch, way):
+async def test_held_claim_is_already_released_when_its_with_block_returns(pair, tmp_path, monkeypatch, way):
     """Otherwise the next block is denied the GPU. With the same id, it gets the old claim and loses it at once."""
     release = ClaimManager.release
 

@@ -117,7 +117,7 @@ async def test_the_warnings_of_the_configuration_are_logged(config):
     assert "spot" in warning
 
 
-def test_a_seed_that_loopback_cannot_reach_is_among_the_warnings(config):
+def test_remote_seed_with_a_loopback_bind_address_gets_a_configuration_warning(config):
     (warning,) = list_config_warnings_and_errors(config(seeds=["192.0.2.7:7931"]))
     assert warning.startswith("the seed 192.0.2.7 cannot be reached from the loopback address of gossip.bind")
 
@@ -216,7 +216,7 @@ async def test_errors_of_both_the_agent_and_the_block_are_raised_as_a_group(conf
                 _ = 1 / 0
 
 
-async def test_a_cancelled_block_ends_in_bounded_time(config, free, monkeypatch):
+async def test_cancelled_open_agent_block_exits_and_frees_the_agents_resources(config, free, monkeypatch):
     monkeypatch.setattr(daemon, "LEAVE_SECONDS", 0.2)
     async with open_agent(config("other")) as other:
         with trio.move_on_after(60) as scope:
@@ -227,7 +227,7 @@ async def test_a_cancelled_block_ends_in_bounded_time(config, free, monkeypatch)
         free("one", agent.address)
 
 
-async def test_a_block_that_is_cancelled_while_it_starts_ends_at_once(config, tmp_path, monkeypatch):
+async def test_open_agent_cancelled_during_hardware_detection_exits_at_once(config, tmp_path, monkeypatch):
     """Detection may wait several seconds for broken hardware."""
     waiting = threading.Event()
 
@@ -261,7 +261,7 @@ async def test_an_agent_that_is_stopped_while_it_starts_ends_at_once(config, mon
 # Failed starts
 
 
-async def test_a_second_agent_is_refused_and_changes_nothing(config, tmp_path):
+async def test_second_agent_on_the_same_socket_port_or_state_directory_fails_without_side_effects(config, tmp_path):
     async with open_agent(config()) as agent:
         before = agent.token
         with pytest.raises(SocketInUse):
@@ -313,7 +313,7 @@ async def test_failed_agent_construction_frees_its_port_and_locks(config, free, 
     free("one", bound[0])
 
 
-async def test_labels_that_no_record_can_hold_are_a_configuration_error(config, free):
+async def test_labels_over_the_node_record_size_limit_raise_bad_configuration(config, free):
     labels = {f"label-{number}": "x" * 200 for number in range(100)}
     with pytest.raises(
         BadConfiguration, match=r"record: configured labels take more than \d+ bytes; the limit is"
@@ -338,7 +338,7 @@ async def test_queries_work_from_any_thread(config):
         assert ([node for node, _ in found], count) == (["one"], 1)
 
 
-async def test_queries_from_threads_meet_whole_views_while_it_changes(config):
+async def test_queries_from_a_thread_see_a_consistent_view_while_labels_change(config):
     async with open_agent(config(labels={"round": 0})) as agent:
         done = threading.Event()
         seen = []
@@ -406,7 +406,7 @@ async def test_two_agents_see_each_other_join_change_and_leave(config):
                 assert (change.node.state, change.node.node_id) == (NodeState.ALIVE, token[0])
 
 
-async def test_a_cancelled_block_leaves_the_cluster(config):
+async def test_agent_leaves_the_cluster_when_its_open_agent_block_is_cancelled(config):
     async with open_agent(config()) as one:
         with one.changes() as changes:
             with trio.move_on_after(60) as scope:

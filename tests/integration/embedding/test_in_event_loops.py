@@ -126,7 +126,7 @@ async def test_supervise_rejects_a_blocking_with_or_a_command_without_a_socket(w
 
 
 @for_kinds("local, alone", "local, with service")
-async def test_waiting_blocks_no_task_and_can_be_cancelled(way, shoal):
+async def test_waiting_reserve_supervise_and_change_streams_can_be_cancelled_in_an_event_loop(way, shoal):
     async def nobody_waits():
         return not (await shoal.claims(all=True)).waiters
 
@@ -151,7 +151,7 @@ async def test_waiting_blocks_no_task_and_can_be_cancelled(way, shoal):
 
 
 @for_kinds("local, with service")
-async def test_held_claims_leave_the_hosts_threads_free(way, shoal):
+async def test_held_claims_occupy_no_thread_of_trios_default_thread_pool(way, shoal):
     threads = trio.to_thread.current_default_thread_limiter()
     async with shoal.reserve(gpus=1), shoal.reserve(gpus=1):
         await trio.sleep(0.1)

@@ -114,7 +114,7 @@ def restarted(agent, tmp_path):
         yield first
 
 
-def test_a_restarted_agent_without_seeds_warns_only_at_its_start(restarted, monkeypatch):
+def test_restarted_agent_without_seeds_gives_the_not_joined_warning_only_during_startup(restarted, monkeypatch):
     monkeypatch.setattr(STARTING, 3600)
     assert restarted.find("zone=peer").warnings == (NOT_JOINED_WARNING,)
     assert restarted.explain("zone=peer").verdict == "unknown"

@@ -60,12 +60,12 @@ def finder_for(agent, options):
 
 
 @pytest.mark.parametrize("rule", [SPREAD, APART])
-def test_a_rule_finds_the_racks_behind_a_long_list_of_preferred_nodes(agent, rule):
+def test_spread_and_anti_affinity_find_other_racks_despite_a_hundred_preferred_nodes_in_one_rack(agent, rule):
     fill(agent, "bc" + "a" * 100)
     assert first_starts(agent, 3, options={**rule, "prefer": [{"requirement": "rack=a"}]})[:2] == ["n0", "n1"]
 
 
-def test_preferences_add_up_and_yield_to_a_spread_over_nodes(agent):
+def test_supervisor_sums_preference_weights_while_spreading_workers_over_nodes(agent):
     fill(agent, "abcd")
     prefer = [{"requirement": "has(rack)", "weight": 2}, {"requirement": "rack in (a, c)", "weight": -1}]
     assert first_starts(agent, 2, options={"prefer": prefer, "spread": {"label": "node.name"}}) == ["n1", "n3"]

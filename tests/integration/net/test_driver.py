@@ -230,7 +230,7 @@ async def test_obsolete_timers_do_not_wake_the_driver(start, make, node, peer, a
     assert [number for _, number in node.woken()] == [3]
 
 
-async def test_a_time_near_an_existing_timer_uses_that_timer(start, autojump_clock):
+async def test_new_timer_deadline_is_coalesced_with_a_nearby_existing_timer(start, autojump_clock):
     driver = await start(Wake(token(1), 0.1), Wake(token(2), 0.8), Wake(token(3), 1.2))
     now = trio.current_time()
     assert driver.timers.choose_coalesced_deadline(1.0) == pytest.approx(now + 0.8)
@@ -359,7 +359,7 @@ async def test_datagrams_reach_the_node_with_their_source_and_replies_go_to_that
     assert peer.heard() == [b"re:one", b"re:two"]
 
 
-async def test_a_flood_is_drained_in_bounded_bursts_between_timers(start, make, node):
+async def test_timers_still_fire_during_a_flood_of_datagrams(start, make, node):
     """Runs in real time: each packet causes another one, so the socket is never empty. Timers must still fire."""
     node.script["receive"] = lambda data, _source: [Send(data, make.address)]
     await start(Wake(token(1), 0.05))
@@ -388,7 +388,7 @@ async def test_a_send_error_is_reported_to_the_node_and_its_effects_run_after_th
     assert node.woken() == [(1.0, 1)], "effects after a failed send are still executed"
 
 
-async def test_an_identity_is_stored_before_packets_that_carry_it(start, node, observer, peer):
+async def test_new_identity_is_persisted_before_later_packets_are_sent(start, node, observer, peer):
     identity = Identity(node_id=bytes(16), generation=8, boot_id=bytes(8))
     await start(Send(b"old", peer.address), Persist(identity), Send(b"new", peer.address))
     assert observer.told == [b"old", ("identity", identity)]
@@ -673,7 +673,7 @@ def reported(observer):
     return [change for _, change in observer.told]
 
 
-async def test_the_changes_of_a_new_member_wait_for_its_record(start, node, observer, autojump_clock):
+async def test_events_of_a_new_member_are_delayed_until_its_node_record_arrives(start, node, observer, autojump_clock):
     early = [join_of(node, b"new"), Changed(b"new", ChangeKind.VITALS)]
     others = [join_of(node, b"complete", SectionKind.RECORD), join_of(node, b"here")]
     driver = await start(*early, *others)

@@ -205,7 +205,7 @@ async def test_a_client_that_reconnects_many_times_blocks_no_other_client(served
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="loopback has one address here")
-async def test_connections_of_the_host_with_the_most_are_closed_first(served, crowd):
+async def test_over_the_limit_connections_of_the_host_with_the_most_connections_are_closed_first(served, crowd):
     (other,) = await crowd(1, "127.0.0.2")
     streams = await crowd(2 * MAX_CONNECTIONS)
     ended = [closed(stream) for stream in streams]
@@ -238,7 +238,7 @@ async def test_a_new_connection_is_closed_at_once_if_all_slots_are_sending_repli
     assert served.counted == ["streams: too many"]
 
 
-async def test_above_the_total_buffer_limit_the_connection_that_holds_most_is_closed(served, crowd, monkeypatch):
+async def test_over_the_total_buffer_limit_the_connection_with_the_largest_buffer_is_closed(served, crowd, monkeypatch):
     """Each connection is within its limit, but all together exceed theirs. The one that holds the most is closed."""
     monkeypatch.setattr(tcp_module, "MAX_BUFFERED_BYTES", 250_000)
     first, second, third = await crowd(3)
@@ -427,7 +427,7 @@ async def kept(nursery):
     return made
 
 
-async def test_a_kept_connection_is_reused_beyond_the_deadline_of_a_single_request(served, kept, mock_clock):
+async def test_pooled_connection_is_reused_beyond_the_timeout_of_a_single_request(served, kept, mock_clock):
     for number in range(int(2 * REQUEST_TIMEOUT_SECONDS)):
         assert await send_tcp_request(served.address, b"%d" % number, 5, pool=kept) == b"re:%d" % number
         mock_clock.jump(1)
@@ -436,7 +436,9 @@ async def test_a_kept_connection_is_reused_beyond_the_deadline_of_a_single_reque
     assert (served.counted, served.server.buffered_bytes) == ([], 0)
 
 
-async def test_idle_connections_are_limited_and_closed(served, kept, mock_clock):
+async def test_idle_pooled_connections_are_limited_in_number_and_closed_after_the_idle_timeout(
+    served, kept, mock_clock
+):
     before = psutil.Process().num_fds()
     async with trio.open_nursery() as callers:
         for _ in range(2 * MAX_IDLE_CONNECTIONS):
@@ -449,7 +451,7 @@ async def test_idle_connections_are_limited_and_closed(served, kept, mock_clock)
 
 
 @pytest.mark.parametrize("end", [reset, lambda stream: stream.socket.close()])
-async def test_a_kept_connection_that_the_other_side_has_closed_is_replaced(peer, kept, end):
+async def test_pooled_connection_closed_by_the_peer_is_replaced(peer, kept, end):
     async def once(stream):
         await stream.send_all(await stream.receive_some())
         await stream.receive_some(1)
@@ -463,7 +465,7 @@ async def test_a_kept_connection_that_the_other_side_has_closed_is_replaced(peer
     ]
 
 
-async def test_the_late_reply_to_a_cancelled_request_answers_no_other(peer, kept):
+async def test_late_reply_to_a_cancelled_request_is_not_returned_for_the_next_request(peer, kept):
     with trio.CancelScope() as scope:
 
         async def late(stream):

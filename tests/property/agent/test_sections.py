@@ -127,7 +127,7 @@ def test_history_payload_keeps_the_newest_observations_that_fit_its_size_limit(h
 
 
 @given(engines)
-def test_engines_payload_stays_within_its_size_limit(payload):
+def test_engines_payload_exceeds_its_size_limit_by_at_most_32_bytes(payload):
     assert len(payload.encode()) <= ENGINES_BYTES + 32
 
 
@@ -162,7 +162,7 @@ def test_deep_nesting_and_huge_length_prefixes_raise_only_payload_error(kind, op
     decoded(kind, opening * (16 * 1024 // len(opening)))
 
 
-def test_a_label_source_may_end_before_the_detected_value():
+def test_label_source_without_the_detected_value_field_decodes_with_none():
     data = msgpack.packb(["peer", "1.0", NodeCapabilities({"rack": 1}).to_wire(), None, [[0, 1000]]])
     source = RecordPayload.decode(data).sources["rack"]
     assert (source.uid, source.detected) == (1000, None)

@@ -42,7 +42,7 @@ async def test_join_with_a_token_as_the_address_suggests_init_join(answer, token
     assert "shoal init --join" in (await answer("join", addresses=[token]))["msg"]
 
 
-def test_a_label_in_the_form_of_a_key_is_logged_as_it_is(backend):
+def test_label_value_that_looks_like_an_encryption_key_is_logged_unmasked(backend):
     api = api_for(backend)
     with capture_logs() as logs:
         api.audit.log_call(

@@ -70,7 +70,7 @@ async def test_reload_command_reports_when_nothing_changed(shoal, backend):
     assert await shoal("reload") == (0, "no label changed\n", "")
 
 
-async def test_only_this_node_shows_its_warnings(shoal, backend):
+async def test_show_prints_detection_warnings_only_for_the_local_node(shoal, backend):
     backend.detection_warnings = ["cpu: /sys: EACCES"]
     out = (await shoal("show", "n1"))[1]
     assert out.endswith("\nwarnings\n  cpu: /sys: EACCES\n")
@@ -81,7 +81,7 @@ async def test_only_this_node_shows_its_warnings(shoal, backend):
     assert json.loads((await shoal("show", "n2", "-o", "json"))[1])["warnings"] is None
 
 
-async def test_a_node_without_warnings_shows_none(shoal):
+async def test_show_omits_the_warnings_section_for_a_node_without_warnings(shoal):
     assert "warnings" not in (await shoal("show", "n1"))[1]
 
 

@@ -124,7 +124,7 @@ async def test_a_watch_resumes_by_its_token(connect, backend, make_node):
         assert (await wire.receive())["ok"]["event"] == "record"
 
 
-async def test_a_watch_with_vitals_resumes_with_those_of_all_nodes(connect, backend, make_node):
+async def test_resumed_watch_with_vitals_first_gets_the_current_load_of_all_nodes(connect, backend, make_node):
     token = (await watched(connect, vitals=True))["token"]
     backend.change(make_node(2, load=400), "vitals")
     async with connect() as wire:

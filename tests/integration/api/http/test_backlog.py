@@ -21,7 +21,7 @@ def has_answer(sock):
 
 
 @pytest.mark.parametrize("listener", ["socket", "HTTP socket", "HTTP port"])
-async def test_waiting_clients_are_answered_within_few_turns(
+async def test_backlog_of_clients_is_answered_within_few_event_loop_iterations(
     mock_clock, serving, socket_path, http_api, http_path, listener
 ):
     api, family, address, request = {

@@ -180,7 +180,9 @@ class Steps(trio.abc.Instrument):
 
 
 @pytest.mark.big
-async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client, connect, backend, make_node):
+async def test_two_hundred_slow_clients_on_each_socket_do_not_stall_the_event_loop(
+    http_client, connect, backend, make_node
+):
     backend.view = backend.view.of([make_node(n) for n in range(32)], here=backend.node_id)
     connecting = trio.CapacityLimiter(20)
     # These clients share the server's loop. On a busy machine, all would be due in each turn, and make it ever slower.

@@ -96,7 +96,7 @@ async def test_selector_flag_accepts_kubernetes_syntax_and_rejects_requirement_s
     assert "write a requirement instead of --selector" in lines[3]
 
 
-async def test_a_long_requirement_is_cut_around_the_error(shoal):
+async def test_syntax_error_in_a_long_requirement_shows_only_the_text_around_the_error(shoal):
     text = ", ".join(f"label_{number}" for number in range(60)) + ", x>>1"
     lines = (await shoal("find", text))[2].splitlines()
     assert len(lines[1]) <= 102
@@ -307,7 +307,7 @@ async def test_status_shows_whether_the_agent_has_joined_and_its_seed_count(shoa
     assert await row() == (None, None)
 
 
-async def test_an_unreachable_node_is_marked_and_left_out(shoal, backend, make_node):
+async def test_unreachable_node_is_marked_in_members_and_excluded_from_find(shoal, backend, make_node):
     backend.view = backend.view.replace(attrs.evolve(make_node(2), unreachable=True))
     assert "unreachable" in (await shoal("members"))[1].splitlines()[2]
     assert "n2" not in (await shoal("find", "-o", "name"))[1].split()
@@ -328,7 +328,7 @@ async def test_a_node_whose_udp_is_broken_is_marked(shoal, backend, make_node):
     assert json.loads((await shoal("show", "n3", "-o", "json"))[1])["udp_broken"] is False
 
 
-async def test_wrong_options_get_a_hint(shoal):
+async def test_invalid_command_line_options_exit_with_2_or_get_a_hint(shoal):
     code, out, err = await shoal("find", "--lmit", "3")
     assert (code, out) == (2, "")
     assert "did you mean --limit?" in err

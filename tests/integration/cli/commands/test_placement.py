@@ -329,7 +329,7 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
     assert (code, "has no GPUs" in err) == (5, True), "an unknown uuid is denied, as an unknown index is"
 
 
-async def test_a_claim_takes_a_number_of_gpus_or_named_ones(shoal):
+async def test_claim_command_rejects_the_gpu_and_gpus_flags_together(shoal):
     """`--gpus` was once ignored beside `--gpu`, so the claim was smaller than the user thought."""
     assert await shoal("claim", "--gpu", "0", "--gpus", "2") == (2, "", "shoal: give --gpus or --gpu, not both\n")
 
