@@ -43,7 +43,7 @@ def test_the_order_after_many_changes_equals_that_on_a_new_view(view, now, seed)
         assert order(view, task, now) == order(View.of(map(attrs.evolve, view.records)), task, now) != []
 
 
-def test_a_claim_on_one_node_does_not_rate_the_others_again(view, now, monkeypatch):
+def test_a_claim_on_one_node_recomputes_the_packing_score_of_only_that_node(view, now, monkeypatch):
     shape, task = Shape(100, 0, 0, False), Task(demand=SHARE)
     view = view.replace(with_claims(view.records[0], 4, shape))
     assert len(order(view, task, now)) == 6

@@ -55,7 +55,7 @@ def layout(nodes, copies, options, now):
     return {part.node.name: part.copies for part in parts}
 
 
-def test_the_same_option_on_a_gpu_label_applies_to_each_individual_gpu(racked, now):
+def test_requiring_the_same_gpu_memory_across_a_group_checks_each_individual_gpu(racked, now):
     nodes, options = [racked("a1", MINOR), racked("b1")], Options(same="gpu_vram_max_mb")
     assert layout(nodes, 2, options, now) == {"a1": 1, "b1": 1}
     assert not layout(nodes, 3, options, now)
@@ -85,7 +85,7 @@ def test_a_spread_group_uses_a_stale_node_but_skips_an_unneeded_suspect_node(rac
     assert layout(nodes, 3, Options(spread=Spread(label="rack")), now) == {"a1": 2, "b1": 1}
 
 
-def test_a_same_rack_group_queues_at_whole_racks_including_the_free_rack(racked, now):
+def test_a_group_that_needs_one_rack_joins_the_wait_queues_of_whole_racks_including_the_free_rack(racked, now):
     names = [(f"r{rack}{at}", at or rack == 77) for rack in range(100) for at in range(4)]
     view = View.of(racked(name, gpus_taken=() if is_free else (0,)) for name, is_free in names)
     nodes = choose_wait_candidates(decided(view, SAME, now), view, GroupShape.of(4, Strategy.PACK, SAME), ())
@@ -93,7 +93,7 @@ def test_a_same_rack_group_queues_at_whole_racks_including_the_free_rack(racked,
     assert [each.free_copies for each in nodes if each.part.node.name[:-1] == "r77"] == [1] * 4
 
 
-def test_find_with_the_same_option_returns_nodes_of_only_one_rack(racked, now):
+def test_find_with_a_same_rack_constraint_returns_nodes_of_only_one_rack(racked, now):
     view = View.of(map(racked, ("a1", "b1", "b2")))
     for limit, names in ((None, ["a1"]), (1, ["a1"]), (2, ["b1", "b2"]), (3, ["b1", "b2"])):
         assert [node.name for node in find_suitable_nodes(view, ANY, limit, now=now, options=SAME).nodes] == names
@@ -110,7 +110,7 @@ def test_explain_reports_the_fallback_used_and_the_same_rack_constraint(racked, 
 
 
 @pytest.mark.parametrize("labels", [list("abcde"), "rack=a", "", [1]])
-def test_invalid_labels_for_the_same_option_are_refused(labels):
+def test_an_invalid_label_list_in_a_same_label_constraint_is_refused(labels):
     with pytest.raises(OptionRefused, match="same"):
         Options(same=labels)
 
@@ -131,7 +131,9 @@ def test_options_pickled_by_an_older_release_load_with_defaults_for_new_fields(m
         ("", "rack=a", True),
     ],
 )
-def test_a_fallback_keeps_the_gpu_model_from_the_description_unless_it_replaces_it(racked, now, own, fallback, fits):
+def test_a_gpu_model_named_in_the_description_applies_to_a_fallback_that_names_no_other_model(
+    racked, now, own, fallback, fits
+):
     task = task_from_map({"description": "train on an H100", "requirement": own})
     options = Options(fallbacks=(parse_requirement(fallback),))
     assert place(View.of([racked("a1")]), task, policy=Policy.agent, now=now, options=options).ok == fits

@@ -195,7 +195,7 @@ def test_an_accusation_needs_a_nack_as_long_as_a_third_node_is_alive(kit, suspec
         pytest.param(5, Rank.ALIVE, True, 0, 0, id="a sweep without a witness"),
     ],
 )
-def test_at_the_limit_of_unconfirmed_suspicions_a_node_accuses_only_to_confirm_or_in_a_sweep(
+def test_the_limit_of_unconfirmed_suspicions_blocks_new_suspicions_except_in_fake_member_probing(
     rig, unconfirmed, rank, is_sweeping, witnesses, accusations
 ):
     for number in range(10, 10 + unconfirmed):
@@ -208,7 +208,9 @@ def test_at_the_limit_of_unconfirmed_suspicions_a_node_accuses_only_to_confirm_o
 
 
 @pytest.mark.parametrize(("is_called", "heard_at", "accusations"), [(True, 1.1, 0), (True, 1.0, 1), (False, 1.1, 1)])
-def test_any_packet_of_the_target_prevents_the_accusation_only_in_a_roll_call(rig, is_called, heard_at, accusations):
+def test_any_packet_of_the_target_prevents_an_accusation_only_in_suspicion_triggered_probes(
+    rig, is_called, heard_at, accusations
+):
     probe = rig.begin()
     probe.is_roll_call = is_called
     rig.hear_from(2, heard_at)
@@ -217,7 +219,7 @@ def test_any_packet_of_the_target_prevents_the_accusation_only_in_a_roll_call(ri
 
 
 @pytest.mark.parametrize(("is_called", "nack_at", "accusations"), [(True, 6.5, 1), (True, 7.0, 0), (False, 3.0, 0)])
-def test_a_nack_up_to_three_intervals_late_leads_to_an_accusation_only_in_a_roll_call(
+def test_a_nack_up_to_three_intervals_late_causes_an_accusation_only_in_suspicion_triggered_probes(
     kit, is_called, nack_at, accusations
 ):
     rig = Rounds(kit, probe_interval=2.0)
@@ -232,7 +234,7 @@ def test_a_nack_up_to_three_intervals_late_leads_to_an_accusation_only_in_a_roll
 @pytest.mark.parametrize(
     ("is_called", "rank", "calls"), [(True, Rank.SUSPECT, 1), (True, Rank.ALIVE, 0), (False, Rank.SUSPECT, 0)]
 )
-def test_a_roll_call_is_repeated_if_its_probe_of_a_suspect_got_no_nack(rig, is_called, rank, calls):
+def test_suspicion_triggered_probing_is_repeated_if_the_probe_of_a_suspect_got_no_nack(rig, is_called, rank, calls):
     rig.hear_of(2, rank)
     probe = rig.begin()
     probe.is_roll_call = is_called
@@ -284,7 +286,9 @@ def test_extra_probing_is_slowed_only_by_an_ack_from_a_long_silent_member(kit, r
 @pytest.mark.parametrize(
     ("is_sweeping", "now", "rows", "relays"), [(True, 40.0, 0, 1), (True, 1.0, 1, 3), (False, 40.0, 1, 3)]
 )
-def test_a_probe_of_a_sweep_piggybacks_no_updates_and_uses_only_one_relay(rig, is_sweeping, now, rows, relays):
+def test_an_extra_probe_of_a_long_silent_member_piggybacks_no_updates_and_uses_only_one_relay(
+    rig, is_sweeping, now, rows, relays
+):
     if is_sweeping:
         rig.start_sweep()
     rig.hear_of(7)
@@ -305,7 +309,7 @@ def test_missing_nacks_do_not_worsen_the_local_health_of_a_node_that_never_got_a
     assert rig.node.health == 0
 
 
-def test_in_a_roll_call_a_late_nack_after_a_late_ack_leads_to_no_accusation(kit, rig):
+def test_a_late_nack_after_a_late_ack_leads_to_no_accusation_in_a_suspicion_triggered_probe(kit, rig):
     probe = rig.begin()
     probe.is_roll_call = True
     rig.fail(probe, witnesses=0)

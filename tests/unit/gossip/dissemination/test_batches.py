@@ -114,7 +114,7 @@ def collected(kit, hear, owner, size, now):
     return [effect for effect in effects if isinstance(effect, Wake)]
 
 
-def test_a_collector_does_not_choose_a_suspect_as_the_root_of_its_broadcast_tree(kit, node, hear, told):
+def test_a_batching_node_does_not_choose_a_suspect_as_the_root_of_its_broadcast_tree(kit, node, hear, told):
     for number in (1, 3, 4, 6, 7, 8, 9):
         told(node, kit.row(number, Rank.SUSPECT, accusers=(2,)), sender=2)
     for now in (1.0, 1.5, 2.0):
@@ -122,7 +122,7 @@ def test_a_collector_does_not_choose_a_suspect_as_the_root_of_its_broadcast_tree
         assert [to for _, to in kit.opened(node.wake(timer.token, now))] == [kit.address(2)]
 
 
-def test_only_a_full_batch_goes_out_before_the_next_tick(kit, node, hear):
+def test_only_a_full_batch_is_sent_before_the_next_gossip_tick(kit, node, hear):
     (timer,) = collected(kit, hear, 2, 10, 1.0)
     node.wake(timer.token, 1.0)
     timers = [*collected(kit, hear, 3, 600, 1.0), *collected(kit, hear, 4, 600, 1.0)]
@@ -130,7 +130,7 @@ def test_only_a_full_batch_goes_out_before_the_next_tick(kit, node, hear):
 
 
 @pytest.mark.parametrize(("now", "offers"), [(1.49, 0), (1.4995, 1)])
-def test_a_delta_is_resent_to_the_collector_even_if_the_retry_timer_fires_slightly_early(kit, node, now, offers):
+def test_a_delta_is_resent_to_the_batching_node_even_if_the_retry_timer_fires_slightly_early(kit, node, now, offers):
     node._parts.direct_updater._offers.offer_to_collector(
         make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
     )
@@ -139,7 +139,7 @@ def test_a_delta_is_resent_to_the_collector_even_if_the_retry_timer_fires_slight
 
 
 @pytest.mark.parametrize(("waited", "offers"), [(0.25, 1), (0.35, 0)])
-def test_the_retry_of_an_offer_is_delayed_only_if_the_collector_reports_a_long_queue(kit, node, hear, waited, offers):
+def test_resending_a_delta_is_delayed_only_if_the_batching_node_reports_a_long_queue(kit, node, hear, waited, offers):
     node._parts.direct_updater._offers.offer_to_collector(
         make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
     )

@@ -125,7 +125,9 @@ def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_addres
         (("fd79::2", 7931), ("10.0.0.2", 7931), "held"),
     ],
 )
-def test_a_member_stored_under_its_other_ip_family_is_updated_or_sent_the_stored_address(kit, held, own, shown):
+def test_conflicting_ipv4_and_ipv6_addresses_of_a_member_are_resolved_by_updating_or_notifying_it(
+    kit, held, own, shown
+):
     """Both addresses have the same version, so the tables' hashes are equal. Only the member's own statement decides.
 
     When all nodes would keep the other address, the member is told so and takes a new version.
@@ -281,7 +283,7 @@ def test_a_stream_of_an_unknown_sender_without_an_address_is_ignored(kit, told, 
 # Keys
 
 
-def test_a_member_with_a_key_from_a_missed_rotation_is_pinged_with_the_old_key(kit, told):
+def test_a_node_that_missed_a_key_rotation_pings_the_member_whose_packet_it_cannot_decrypt(kit, told):
     asleep = kit.node(1, seal=Seal(KeyRing.of([OLD]), "shoal", Random(1)))
     other = kit.node(2, seal=Seal(KeyRing.of([OLD, NEW]), "shoal", Random(2)))
     hello = [e for e in other.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]

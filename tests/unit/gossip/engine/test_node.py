@@ -197,7 +197,7 @@ def answered(kit, node, *numbers):
         node._core.record_reached_address(kit.id(number), kit.address(number))
 
 
-def test_the_snapshot_has_the_addresses_of_live_members(kit, told, node):
+def test_the_snapshot_omits_members_that_left_or_are_known_only_from_gossip(kit, told, node):
     told(node, kit.row(3, Rank.LEFT))
     told(node, kit.row(4))
     answered(kit, node, 2, 3, 9)

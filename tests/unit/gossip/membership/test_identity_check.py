@@ -134,7 +134,7 @@ def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflic
     ("status", "sends_address"),
     [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
 )
-def test_a_node_known_at_a_wrong_address_includes_its_address_in_packets_until_it_changes(
+def test_a_node_that_peers_know_at_a_wrong_address_states_its_address_in_packets_until_it_moves(
     kit, rig, status, sends_address
 ):
     rig.parts.refuter.on_identity_check_unanswered(begin_check(rig, **status), 2.0)
@@ -152,7 +152,7 @@ def test_a_status_that_a_refutation_superseded_during_the_identity_check_changes
 
 
 @pytest.mark.parametrize(("before", "after"), [(GENERATION_LIMIT - 2, GENERATION_LIMIT - 2), (GENERATION_LIMIT - 1, 1)])
-def test_a_node_that_takes_a_new_id_keeps_its_generation_unless_that_is_at_the_limit(rig, before, after):
+def test_a_node_that_takes_a_new_id_resets_its_generation_only_at_the_generation_limit(rig, before, after):
     rig.parts.refuter.advance_generation(before, 1.0)
     rig.parts.refuter.take_new_id(2.0)
     assert (version(rig), rig.changes()) == ((after, 0), [])

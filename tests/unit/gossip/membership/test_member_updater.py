@@ -98,7 +98,7 @@ def test_a_left_status_is_shown_at_once_and_overrides_a_dead_status(kit, told, n
 
 
 @pytest.mark.parametrize("end", [Rank.ALIVE, Rank.SUSPECT, Rank.DEAD, Rank.LEFT])
-def test_a_new_generation_is_reported_as_one_replacement_whatever_the_previous_state(kit, told, node, end):
+def test_a_new_generation_of_a_member_emits_one_replaced_event_whatever_its_previous_state(kit, told, node, end):
     effects = told(node, kit.row(2, end, accusers=(9,) if end is Rank.SUSPECT else ()), now=1.0)
     fire(node, effects, Purpose.SUSPICION, 9.0)
     assert events(told(node, kit.row(2, generation=2000), now=10.0)) == [ChangeKind.REPLACED]

@@ -164,7 +164,7 @@ def test_forgeries_are_ignored_while_leaving_or_if_they_concern_an_earlier_gener
     assert rig.node.me == before
 
 
-def test_a_nodes_true_vitals_are_no_forgery(rig):
+def test_a_node_that_receives_its_own_current_vitals_logs_no_forgery(rig):
     forge_vitals(rig, rig.node.me.vitals.counter)
     assert rig.emitted(Note) == []
 

@@ -31,7 +31,7 @@ def shown_after(node, effects, now):
     return node.member(bytes([2]) * 16).state
 
 
-def test_a_suspect_that_refused_two_accusers_is_declared_dead_after_the_refused_timeout(kit, told, node):
+def test_a_suspect_that_refused_connections_from_two_accusers_is_declared_dead_after_3_s(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3,), refused=(3,)), now=10.0)
     effects += told(node, kit.row(2, Rank.SUSPECT, accusers=(4,), refused=(4,)), now=11.0)
     assert shown_after(node, effects, 12.9) is State.SUSPECT
@@ -41,7 +41,7 @@ def test_a_suspect_that_refused_two_accusers_is_declared_dead_after_the_refused_
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_fewer_than_two_refused_accusers_do_not_shorten_the_suspicion(kit, told, node, refused):
+def test_a_suspicion_is_not_shortened_if_fewer_than_two_accusers_had_their_connection_refused(kit, told, node, refused):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=refused), now=10.0)
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) > 3.5
 
@@ -82,7 +82,7 @@ def test_the_refused_timeout_is_at_least_three_probe_intervals(settings, seconds
     assert refused_suspicion_timeout(settings) == seconds
 
 
-def test_two_refused_accusers_are_needed_unless_fewer_than_four_members_are_alive(kit):
+def test_refused_connections_count_as_evidence_from_two_accusers_or_from_one_below_four_members(kit):
     one, two = (kit.status(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
     assert not has_enough_refused_connections(kit.status(2, Rank.SUSPECT, accusers=(3, 4)), 2)
     assert [has_enough_refused_connections(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]

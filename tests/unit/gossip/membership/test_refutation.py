@@ -36,7 +36,7 @@ def test_an_accused_node_refutes_with_the_next_incarnation_and_gossips_it_at_onc
     assert node.health == 1
 
 
-def test_the_sender_of_a_refuted_suspicion_is_corrected_at_most_once_a_second(kit, told, node):
+def test_a_member_that_repeats_an_already_refuted_suspicion_is_corrected_at_most_once_a_second(kit, told, node):
     told(node, kit.row(1, Rank.SUSPECT, incarnation=4), now=1.0)
     old = kit.row(1, Rank.SUSPECT, incarnation=2)
     for now, responder in ((2.5, 1), (2.6, 0), (3.6, 1)):
@@ -205,13 +205,13 @@ def test_a_node_that_hears_of_itself_at_the_highest_generation_takes_a_new_id(ki
     assert node.identity.node_id != kit.id(1)
 
 
-def test_while_leaving_nothing_is_refuted(kit, told, node):
+def test_a_leaving_node_does_not_refute_a_report_of_its_death(kit, told, node):
     node.leave(1.0)
     told(node, kit.row(1, Rank.DEAD, incarnation=9), now=1.1)
     assert (node.me.state, node.me.incarnation) == (State.LEFT, 0)
 
 
-def test_each_generation_begins_at_the_chosen_incarnation(kit, told, node):
+def test_each_generation_starts_at_the_configured_initial_incarnation(kit, told, node):
     marked = type(node)(node.identity, node.settings, Random(1), advertise=node.address)
     marked.begin_at_incarnation(500, 0.0)
     marked.start(0.0)

@@ -222,7 +222,7 @@ def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_i
     assert [called(RollCall(rig.core), 1.0) for rig in rigs] == [[2, 3, 4, 5], [], [], []]
 
 
-def test_a_successor_that_is_removed_during_the_call_is_skipped(kit):
+def test_a_successor_that_is_removed_during_a_roll_call_is_not_probed(kit):
     rig = Rig(kit, range(2, 7))
     rig.hear_of(2, Rank.SUSPECT)
     rig.parts.prober.start_roll_call(1.0)

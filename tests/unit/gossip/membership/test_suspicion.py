@@ -32,14 +32,14 @@ def test_an_update_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
     assert (rig.delays(Purpose.SUSPICION), rig.changes()) == ([4.0], [ChangeKind.SUSPECTED])
 
 
-def test_a_further_accuser_starts_no_further_roll_call(rig):
+def test_a_second_accuser_of_a_suspect_triggers_no_second_burst_of_probes(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(7,))
     rig.parts.prober.start_roll_call(0.0)
     rig.hear_of(2, Rank.SUSPECT, accusers=(8,))
     assert rig.delays(Purpose.ROLL_CALL) == [0.0]
 
 
-def test_a_suspicion_of_the_next_incarnation_gets_its_full_time(rig):
+def test_a_suspicion_of_the_next_incarnation_restarts_the_full_suspicion_timeout(rig):
     rig.hear_of(2, Rank.SUSPECT)
     rig.hear_of(2, Rank.SUSPECT, incarnation=1, now=20.0)
     assert rig.entry(2).suspicion_deadline == 44.0
@@ -102,13 +102,13 @@ def test_refutations_make_a_node_notify_its_other_suspects_at_most_once_per_inte
     assert rig.receivers(GossipMessage) == [2, 2]
 
 
-def test_forged_deaths_cause_at_most_50_warnings_a_second(rig):
+def test_forged_death_reports_cause_at_most_50_notifications_a_second_to_the_accused_member(rig):
     for incarnation in range(60):
         rig.hear_of(2, Rank.DEAD, incarnation=incarnation)
     assert rig.receivers(GossipMessage) == [2] * 50
 
 
-def test_a_member_without_an_address_is_not_warned(rig):
+def test_a_member_without_an_address_is_not_notified_of_its_reported_death(rig):
     rig.add_without_address(7)
     rig.add_without_address(7, Rank.DEAD)
     assert (rig.entry(7).state, rig.sent()) == (State.SUSPECT, [])

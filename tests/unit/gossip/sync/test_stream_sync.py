@@ -73,7 +73,7 @@ def test_a_join_brings_rows_sections_and_vitals_both_ways(kit, pair):
     assert extra == pytest.approx(1.0, abs=0.2)
 
 
-def test_the_first_node_whose_only_seed_is_itself_has_joined(kit):
+def test_a_node_whose_only_seed_is_its_own_address_counts_as_joined(kit):
     node = kit.node(1)
     node.join(0.0)
     node.resolved([kit.address(1)], 0.0)
@@ -200,7 +200,7 @@ def test_a_table_that_keeps_changing_syncs_with_a_backoff_that_equal_hashes_rese
     assert list(filter(starts_sync, range(160, 164))) == [161, 163]
 
 
-def test_a_sync_without_updates_does_not_delay_the_next_once_the_hashes_have_agreed(kit, pair, told):
+def test_a_sync_without_updates_does_not_delay_the_next_sync_after_table_hashes_have_matched(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=2.0)
     effects = seed.receive(ping_from(kit, joiner, 60.0), kit.address(2), 60.0)

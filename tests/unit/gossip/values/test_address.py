@@ -30,7 +30,7 @@ def test_a_packed_address_unpacks_unchanged(place):
     assert address.unpack_address(data) == place
 
 
-def test_a_mapped_address_arrives_as_ipv4():
+def test_an_ipv4_mapped_ipv6_address_unpacks_as_ipv4():
     mapped = bytes(10) + b"\xff\xff" + bytes([10, 0, 0, 1]) + (7931).to_bytes(2, "big")
     assert address.unpack_address(mapped) == ("10.0.0.1", 7931)
 

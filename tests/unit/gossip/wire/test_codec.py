@@ -83,7 +83,7 @@ def test_a_message_of_only_header_and_items_decodes_to_its_type(kit, kind, expec
         lambda data: data + b"\x01\xff\xff",
     ],
 )
-def test_a_ping_with_a_field_out_of_range_is_refused(kit, spoiled):
+def test_a_truncated_ping_or_a_ping_with_an_invalid_field_is_refused(kit, spoiled):
     header = wire.pack_probe_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
     data = header + wire.pack_ping_target(kit.id(2), 1000, Rank.ALIVE, 0)
     wire.decode_message(data)

@@ -84,7 +84,7 @@ def test_an_explanation_distinguishes_fits_busy_gone_infeasible_and_unknown(clus
     ("floor", "age", "verdict"),
     [(8001, 1, "busy"), (14976, 1, "busy"), (14977, 1, "infeasible"), (8001, 500, "unknown"), (8000, 500, "fits")],
 )
-def test_a_memory_shortage_is_reported_as_busy_unless_the_request_exceeds_the_nodes_capacity(
+def test_a_memory_shortage_is_reported_as_busy_infeasible_or_unknown_by_capacity_and_metrics_age(
     node, now, floor, age, verdict
 ):
     view = View.of([node("a", {}, free=8000, age=age)])

@@ -22,7 +22,7 @@ def ask_new_questions(view, number, now):
     assert place(view, task_from_map({"description": f"ollama run llama3:{number}b"}), now=now).ok
 
 
-def test_new_questions_about_changing_nodes_keep_only_the_current_records(node, now):
+def test_distinct_queries_on_changing_views_keep_no_outdated_node_records_in_memory(node, now):
     view = View.of()
     for number in range(1, 11):
         for name in NAMES:
@@ -53,7 +53,7 @@ def test_a_cached_filter_reevaluates_only_the_nodes_that_differ_between_views(no
     assert tested_and_idle(parent.remove("b").replace(node("c", {}, load=100))) == (["c"], ["a"])
 
 
-def test_cached_answers_equal_a_scan_when_old_and_new_views_are_asked_in_any_order(node):
+def test_cached_filters_match_a_full_scan_when_old_and_new_views_are_queried_in_any_order(node):
     chance = random.Random(1)
     views = [View.of(node(f"n{number}", {}) for number in range(62))]  # further nodes begin a new block of slots
     for _ in range(300):

@@ -48,7 +48,7 @@ def test_an_offloading_model_requires_eviction_if_it_would_get_under_three_quart
     assert (is_free, way.demand.gpu_memory_mb) == (starts, gib * GIB)
 
 
-def test_a_waking_model_lowers_its_context_to_at_least_8k_to_share_a_gpu(beside):
+def test_an_on_demand_model_lowers_its_context_to_share_a_gpu_but_not_below_8k(beside):
     is_free, way = beside({CHAT: 16}, OPEN)
     assert is_free
     assert 8192 <= way.model.context < 20_000
@@ -64,7 +64,7 @@ def test_embedding_models_and_jobs_share_a_gpu_even_if_the_context_drops_below_8
     assert way.model.context < 8192
 
 
-def test_a_waking_model_waits_for_a_gpu_held_by_a_job_but_not_by_a_permanent_worker(beside):
+def test_an_on_demand_model_waits_for_a_gpu_held_by_a_job_but_not_for_one_held_by_a_permanent_worker(beside):
     assert beside({None: 21}, OPEN)[1].kind == "one_gpu"
     assert beside({ORDINARY: 21}, OPEN) == (False, None)
     assert beside({ORDINARY: 21}, OPEN, speed=Speed.OFFLOAD)[0]

@@ -41,7 +41,7 @@ def dgx(node):
         (cards(2048), DeviceGroup(kind="tpu", vram_mb=32768), False),
     ],
 )
-def test_a_small_gpu_counts_as_minor_only_beside_a_much_larger_gpu(small, other, is_minor):
+def test_a_small_gpu_is_deprioritised_only_beside_a_much_larger_gpu(small, other, is_minor):
     assert minor_cards([small, other]) == ({small} if is_minor else set())
 
 
@@ -58,7 +58,7 @@ def test_a_small_gpu_counts_as_minor_only_beside_a_much_larger_gpu(small, other,
         (Demand(gpu_milli=1000, gpu_memory_mb=2048), 0, 1, (4,)),
     ],
 )
-def test_a_node_allocates_its_larger_gpus_before_its_minor_gpu(dgx, demand, taken, minor, gpus):
+def test_a_node_allocates_its_large_gpus_before_a_much_smaller_gpu(dgx, demand, taken, minor, gpus):
     assert try_allocate_on_node(dgx("a", taken, minor), demand, None).gpus == gpus
 
 

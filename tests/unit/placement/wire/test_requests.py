@@ -83,7 +83,7 @@ def test_spread_and_anti_affinity_refuse_an_empty_label(option):
         option(label="")
 
 
-def test_every_placement_option_is_parsed_from_a_map():
+def test_count_strict_avoid_topology_preference_and_pick_options_are_parsed_from_a_map():
     options = options_from_map(
         {
             "count": 3,
