@@ -181,9 +181,8 @@ class ClusterLog:
 
         if _scheduling_fields_to_compare(previous) != _scheduling_fields_to_compare(record):
             schedule_fields = {"schedule": str(record.schedulable), "weight": record.weight}
-            if record.schedule_note.reason:
-                schedule_fields["reason"] = record.schedule_note.reason
-            self._log.info("node.schedule", **_node_log_fields(record), **schedule_fields)
+            reason_field = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
+            self._log.info("node.schedule", **_node_log_fields(record), **schedule_fields, **reason_field)
 
         if record.unreachable and not previous.unreachable:
             hint = "the node reports that other nodes cannot reach its address"

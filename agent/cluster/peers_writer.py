@@ -36,9 +36,9 @@ class PeersFileWriter:
         content = self.desired_content
         if content == self.stored_content:
             return PlannedChange(apply=lambda: None)
-        return PlannedChange(store=lambda: self._write(content), apply=lambda: None)
+        return PlannedChange(store=lambda: self._write_file_or_log_failure(content), apply=lambda: None)
 
-    def _write(self, content: list[object]) -> None:
+    def _write_file_or_log_failure(self, content: list[object]) -> None:
         try:
             self._state.save(PEERS_FILE, content)
         except StateUnusable as error:

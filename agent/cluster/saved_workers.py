@@ -37,7 +37,7 @@ class SavedWorkers:
     def __init__(
         self, state: StateDirectory | None, clock: Clock, get_member: Callable[[bytes], Member | None]
     ) -> None:
-        self._state, self._clock, self._member = state, clock, get_member
+        self._state, self._clock, self._get_member = state, clock, get_member
         self._nodes: dict[bytes, NodeRecord] = load_and_decode_state(state, _FILE, self._parse_saved_nodes) or {}
 
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
@@ -52,7 +52,7 @@ class SavedWorkers:
         return build_worker_listing((*view, *saved_nodes), name, now)
 
     def _has_node_gossiped_its_workers(self, node_id: bytes) -> bool:
-        member = self._member(node_id)
+        member = self._get_member(node_id)
         return member is not None and SectionKind.RUNTIMES in member.sections
 
     def save(self, view: View, now: float) -> None:

@@ -72,7 +72,7 @@ class PinnedAddress(tuple[str, int]):  # noqa: SLOT001 - a tuple cannot have slo
 AddressSetting = Address | OwnAddress
 
 
-def pin_with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
+def add_fallback_to_bind_address(setting: AddressSetting, fallback: str) -> AddressSetting:
     """Adds a fallback interface or network to a fixed bind address, for use if the machine loses that address.
 
     Returns `setting` unchanged if it is already an interface or a network. A loopback address also gets no fallback,

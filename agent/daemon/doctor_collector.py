@@ -31,7 +31,7 @@ from ..config.config import Config
 from ..config.own_address import format_setting_host, is_non_loopback
 from ..config.seed_sources import format_seed
 from ..net.advertise import suggest_bind_setting
-from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_peers, wait_for_missing_sections
+from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_peers, wait_for_missing_peer_data
 from ..net.seeds import filter_remote_addresses, resolve_seeds
 from .parts import AgentParts
 
@@ -64,7 +64,7 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
 
     @trio.lowlevel.enable_ki_protection
     async def find_undelivered_gossip_sections() -> None:
-        for node_id, kind in await wait_for_missing_sections(parts.driver, peers):
+        for node_id, kind in await wait_for_missing_peer_data(parts.driver, peers):
             missing_sections_by_peer.setdefault(node_id, []).append(_SECTION_NAME_BY_KIND.get(kind, f"section {kind}"))
 
     @trio.lowlevel.enable_ki_protection

@@ -21,7 +21,7 @@ from ..node.claims.usage_section import publish_interval_seconds
 from ..node.sections import BATCHES_SINCE, DIRECT_UPDATES_SINCE, decode_agent_version
 
 # A node counts as sharing gossip's bandwidth for at least this long after it last gossiped its claims.
-_SENDER_SECONDS = 5.0
+_MIN_ACTIVE_SENDER_SECONDS = 5.0
 
 
 class SectionPublisher:
@@ -80,7 +80,9 @@ class SectionPublisher:
         """
         # Extend the time window by two publishing intervals, so that a node that is only waiting for its next turn to
         # publish does not appear idle.
-        since = time.monotonic() - _SENDER_SECONDS - 2 * publish_interval_seconds(len(self._claims_gossiped_at))
+        since = (
+            time.monotonic() - _MIN_ACTIVE_SENDER_SECONDS - 2 * publish_interval_seconds(len(self._claims_gossiped_at))
+        )
         self._claims_gossiped_at = {node_id: at for node_id, at in self._claims_gossiped_at.items() if at > since}
         if self._claims_gossiped_at and self._sends_claims_by_gossip(self._driver.node.me):
             return len(self._claims_gossiped_at)

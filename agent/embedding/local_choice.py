@@ -21,7 +21,7 @@ from ..node.keys.configured_keys import load_configured_key_ring
 log: Log = Log("shoal.agent")
 
 # Timeout for a request to the agent that already runs on this machine, so that a hung agent cannot block the program.
-_ANSWER_SECONDS = 2.0
+_RESPONSE_TIMEOUT_SECONDS = 2.0
 
 
 class LocalAgent(NamedTuple):
@@ -33,13 +33,13 @@ class LocalAgent(NamedTuple):
 
     node_id: str
     status: Mapping[str, Any]
-    difference: str
+    cluster_mismatch: str
 
     def is_in_cluster(self, config: Config) -> bool:
         """Returns True if a new agent started with `config` would be in the same cluster as this running agent."""
         gossip, status = config.gossip, self.status
         settings_match = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
-        return settings_match and not self.difference
+        return settings_match and not self.cluster_mismatch
 
     def config_for_separate_agent(self, config: Config) -> Config | None:
         """Returns the settings for starting a separate agent, or None if the program should use the running agent.
@@ -63,7 +63,7 @@ class LocalAgent(NamedTuple):
 def probe_local_agent(client: Client, config: Config) -> LocalAgent | None:
     """Returns a description of the agent on the client's socket, or None if no agent responds. The call blocks."""
     try:
-        status = client.call("status", timeout=_ANSWER_SECONDS)
+        status = client.call("status", timeout=_RESPONSE_TIMEOUT_SECONDS)
         return LocalAgent(
             get_typed_field(status, "node_id", str), status, _describe_cluster_mismatch(client, status, config)
         )
@@ -72,10 +72,12 @@ def probe_local_agent(client: Client, config: Config) -> LocalAgent | None:
 
 
 def warn_if_in_other_cluster(running_agent: LocalAgent, config: Config) -> None:
-    if running_agent.difference:
+    if running_agent.cluster_mismatch:
         configure_embedded_logging(config.log.level, config.log.format)
         hint = "set this machine's agent up with shoal init, or use open_agent"
-        log.warning("agent.other_cluster", agent=running_agent.status["name"], why=running_agent.difference, hint=hint)
+        log.warning(
+            "agent.other_cluster", agent=running_agent.status["name"], why=running_agent.cluster_mismatch, hint=hint
+        )
 
 
 def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config: Config) -> str:
@@ -95,7 +97,7 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
         return ""
     # Accept an agent that knows a node at one of the seed addresses, even if the keys differ. The program's key may
     # date from before a key rotation.
-    nodes = client.call("members", {"labels": False}, _ANSWER_SECONDS)["nodes"] if seeds else ()
+    nodes = client.call("members", {"labels": False}, _RESPONSE_TIMEOUT_SECONDS)["nodes"] if seeds else ()
     if any(node["addr"] in seeds for node in nodes):
         return ""
     if key_matches is False:

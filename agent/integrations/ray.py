@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from ..client.client import Client
 from ..errors import BadArgument, Unreachable
-from .adoption import ActorClaim, await_published, find_worker, reserved
+from .adoption import ActorClaim, find_worker, reserved, wait_until_runtime_instances_are_listed
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
@@ -79,7 +79,7 @@ def join() -> list[str]:
     # A publisher returns None if its machine has no agent.
     results = zip(ray_nodes, _ray.get(pending_names), strict=True)
     name_by_ray_id = {node["NodeID"]: name for node, name in results if name is not None}
-    await_published("ray", set(name_by_ray_id))
+    wait_until_runtime_instances_are_listed("ray", set(name_by_ray_id))
     return sorted(name_by_ray_id.values())
 
 

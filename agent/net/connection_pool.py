@@ -27,14 +27,14 @@ class ConnectionPool:
         """Maps each idle connection to its route (destination and source) and its expiry time, oldest first."""
         self._expiry_timer: trio.CancelScope | None = None
 
-    def take_idle(self, route: Hashable) -> trio.SocketStream | None:
+    def take_idle_connection(self, route: Hashable) -> trio.SocketStream | None:
         """Removes and returns the most recently used idle connection for `route`, or None. The caller then owns it."""
         stream = next((stream for stream in reversed(self._idle) if self._idle[stream][0] == route), None)
         if stream is not None:
             self._remove_idle_connection(stream)
         return stream
 
-    def put_idle(self, route: Hashable, stream: trio.SocketStream) -> None:
+    def put_idle_connection(self, route: Hashable, stream: trio.SocketStream) -> None:
         """Keeps a connection for reuse, or closes it if the pool is full or not running."""
         if self._expiry_timer is None or len(self._idle) >= MAX_IDLE_CONNECTIONS:
             stream.socket.close()

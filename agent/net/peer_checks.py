@@ -12,7 +12,7 @@ import trio
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address, Member
 from .driver import GossipDriver
-from .tcp import accepts_connection
+from .tcp import can_open_tcp_connection
 
 # In a larger cluster, `shoal doctor` probes a random sample of this many peers, so that it does not flood the network.
 MAX_PEERS_PROBED = 64
@@ -102,10 +102,12 @@ async def addresses_accepting_tcp(driver: GossipDriver, addresses: Iterable[Addr
 
 
 async def _can_connect_by_tcp(driver: GossipDriver, address: Address) -> bool:
-    return await accepts_connection(address, _CONNECT_TIMEOUT_SECONDS, driver.ipv6_scope_id, driver.bound_address[0])
+    return await can_open_tcp_connection(
+        address, _CONNECT_TIMEOUT_SECONDS, driver.ipv6_scope_id, driver.bound_address[0]
+    )
 
 
-async def wait_for_missing_sections(driver: GossipDriver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
+async def wait_for_missing_peer_data(driver: GossipDriver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
     """Waits a few seconds for gossiped data of `peers` that this node knows to exist but has not received.
 
     Returns what is still missing after the wait, as pairs of node id and kind of data (a `SectionKind` number).

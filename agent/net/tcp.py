@@ -115,7 +115,7 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
     route = to, scope_id, source
     try:
         with trio.move_on_after(timeout_s):
-            if pool is not None and (stream := pool.take_idle(route)) is not None:
+            if pool is not None and (stream := pool.take_idle_connection(route)) is not None:
                 # The peer may have closed the idle connection. In that case, go on to open a new connection.
                 with contextlib.suppress(trio.BrokenResourceError, FrameReadError):
                     return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
@@ -130,7 +130,7 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
     return TimedOut()
 
 
-async def accepts_connection(to: Address, timeout_s: float, scope_id: int, source: str) -> bool:
+async def can_open_tcp_connection(to: Address, timeout_s: float, scope_id: int, source: str) -> bool:
     """Returns True if a TCP connection from the local address `source` to `to` succeeds in time. Sends no data."""
     with trio.move_on_after(timeout_s), contextlib.suppress(OSError, _ConnectionResetByTarget):
         await trio.aclose_forcefully(await _open_tcp_connection(to, scope_id, source))
@@ -156,7 +156,7 @@ async def _send_and_read_reply(
         if pool is None or reply is None:
             stream.socket.close()
         else:
-            pool.put_idle(route, stream)
+            pool.put_idle_connection(route, stream)
 
 
 class _ConnectionStage(enum.Enum):

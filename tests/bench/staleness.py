@@ -26,7 +26,7 @@ import attrs
 import trio
 from packing import Owner, Row
 from shoal.agent.callers import caller as callers
-from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
+from shoal.agent.daemon.section_publisher import _MIN_ACTIVE_SENDER_SECONDS
 from shoal.agent.node.claims.usage_section import publish_interval_seconds
 from shoal.agent.reserving.owner_client import NodeClient
 from shoal.agent.reserving.request import ReserveRequest
@@ -131,7 +131,7 @@ class Site:
 
     def count_senders(self):
         """Sets the pause as an agent does: by the nodes that have published within two pauses."""
-        since = self.now - _SENDER_SECONDS - 2 * self.pause
+        since = self.now - _MIN_ACTIVE_SENDER_SECONDS - 2 * self.pause
         self.pause = publish_interval_seconds(sum(at > since for at in self.sent_at.values()))
         self.after(10, self.count_senders)
 

@@ -52,7 +52,7 @@ class InitPlan:
 
 
 def make_init_plan(
-    files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str], *, force: bool
+    files: NodeFiles, invitation: Invitation | None, flag_settings: Mapping[str, str], *, force: bool
 ) -> InitPlan:
     """Decides what `shoal init` must write to join the cluster of `invitation`, or to create a cluster if None.
 
@@ -71,16 +71,16 @@ def make_init_plan(
         _refuse_if_already_in_cluster(files)
 
     wanted = {
-        **_defaults_for_missing_settings(files, invitation, flags),
+        **_defaults_for_missing_settings(files, invitation, flag_settings),
         **_cluster_settings_from_invitation(files, invitation, is_new_key=is_new_key),
-        **flags,
+        **flag_settings,
     }
     current = files.effective_settings
     # With --force, replace the bind address from an earlier `shoal init` if no route to the seeds uses it.
     if (
         force
         and invitation is not None
-        and "gossip.bind" not in flags
+        and "gossip.bind" not in flag_settings
         and files.is_setting_written_by_init("gossip.bind")
     ):
         gossip = _build_config_with_changes(files, wanted).gossip
@@ -90,11 +90,11 @@ def make_init_plan(
 
     # Only an automatically chosen bind address gets a fallback network, for use if the address disappears.
     bind_fallback = ""
-    if "gossip.bind" in flags:
+    if "gossip.bind" in flag_settings:
         # Write the `--bind` address even if it is unchanged. That removes the fallback network which an earlier
         # `shoal init` has recorded.
         if force and "gossip.bind" in current and current["gossip.bind"].fallback:
-            changes["gossip.bind"] = flags["gossip.bind"]
+            changes["gossip.bind"] = flag_settings["gossip.bind"]
     elif "gossip.bind" in changes:
         bind_fallback = find_bind_fallback(str(changes["gossip.bind"]))
 

@@ -76,9 +76,9 @@ class _TrioTask:
     def __init__(self, work: Callable[[], Awaitable[None]], context: Context | None = None) -> None:
         self._scope = trio.CancelScope()
         self._done = trio.Event()
-        trio.lowlevel.spawn_system_task(self._run, work, name=work, context=context)
+        trio.lowlevel.spawn_system_task(self._run_and_log_errors, work, name=work, context=context)
 
-    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_and_log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             with self._scope:
                 await work()

@@ -154,11 +154,11 @@ class JobClient(CheckedClient):
         try:
             stream, answer = self._reserve_with_old_agent_fallback(args, on_wait)
         except NotReserved as refusal:
-            self._check("reserve", args, refusal.answer)
+            self._validate_response_schema("reserve", args, refusal.answer)
             raise
         with contextlib.ExitStack() as close_on_error:
             close_on_error.callback(stream.close)
-            self._check("reserve", args, answer)
+            self._validate_response_schema("reserve", args, answer)
             close_on_error.pop_all()
         return stream, answer
 

@@ -81,7 +81,7 @@ class GpuMemoryAttribution:
         """Returns the peak MiB that the claim's processes have used on any one GPU; None if no use was measured."""
         return self._peak_mb_by_fence.get(claim.fence)
 
-    def peak_mb_on_unclaimed_gpus(self, claim: Claim) -> Mapping[int, int]:
+    def peak_mb_on_gpus_outside_claim(self, claim: Claim) -> Mapping[int, int]:
         """Returns the peak MiB that the claim's processes have used on GPUs outside the claim, by GPU index."""
         return self._stray_mb_by_fence.get(claim.fence, {})
 

@@ -480,7 +480,7 @@ class QueuePlan:
         ending_claims = filter(self._is_expected_to_end, self._claims_including_ended_workers)
         return sorted(
             predict_claim_end(
-                claim, self._measurement.devices, self.now, self._end_predictor.users_previous_claim_duration(claim)
+                claim, self._measurement.devices, self.now, self._end_predictor.duration_of_users_previous_claim(claim)
             )
             for claim in ending_claims
         )

@@ -23,8 +23,10 @@ async def test_gpu_ownership_is_rechecked_only_when_a_local_peer_is_embedded_or_
     other = (
         await start("two", [one.parts.advertised_address_text], is_embedded=is_embedded)
     ).parts.node.identity.node_id
-    await eventually(lambda: other.hex() in one._gpu_ownership._neighbours and not one._gpu_ownership._woken.is_set())
+    await eventually(
+        lambda: other.hex() in one._gpu_ownership._neighbours and not one._gpu_ownership._reconcile_requested.is_set()
+    )
     member = None if is_forgotten else one.parts.node.member(other)
     for listener in one.parts.observer.listeners:
         listener(Changed(other, ChangeKind.SUSPECTED), member)
-    assert one._gpu_ownership._woken.is_set() == is_reviewed
+    assert one._gpu_ownership._reconcile_requested.is_set() == is_reviewed

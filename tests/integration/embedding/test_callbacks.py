@@ -112,7 +112,7 @@ def test_second_write_blocks_neither_the_event_loop_nor_callbacks_delayed_by_the
 
 
 def test_write_returns_only_after_the_callbacks_that_it_delayed_have_run(agent, during_write, monkeypatch):
-    monkeypatch.setattr(agent_thread, "_CATCH_UP_SECONDS", PATIENCE)
+    monkeypatch.setattr(agent_thread, "_CALLBACK_WAIT_SECONDS", PATIENCE)
     kinds = []
 
     def note_slowly(change):

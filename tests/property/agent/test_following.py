@@ -165,7 +165,7 @@ class Replica:
 
     def __init__(self):
         self.state = ReplicaState(trio.current_time)
-        self.take = self.state.take
+        self.take = self.state.apply_message
 
     @property
     def token(self):

@@ -80,7 +80,7 @@ def run_forwarder(seed):
     The claim ids look like "renew:half-sent". `seed` is the address of the agent that receives the forwarded calls.
     """
     original_ask = remote.RemoteCallSender.forward_call
-    original_take_idle = ConnectionPool.take_idle
+    original_take_idle = ConnectionPool.take_idle_connection
 
     async def ask(agent, node, name, arguments, caller):
         # Store the claim id in a context variable, from which the patched network functions learn where to hang.
@@ -101,7 +101,7 @@ def run_forwarder(seed):
     tcp._send_frame = send_in_halves
     # Lengthen the timeout of forwarded calls, because each call hangs until all calls have reached their steps.
     remote.RESPONSE_TIMEOUT_SECONDS = 60
-    ConnectionPool.take_idle = take_idle
+    ConnectionPool.take_idle_connection = take_idle
     tcp._open_tcp_connection = between_steps(tcp._open_tcp_connection, "before-connect")
     tcp._read_when_readable = between_steps(tcp._read_when_readable, "before-reply")
     tcp._receive_frame = between_steps(tcp._receive_frame, None, "after-reply")

@@ -95,7 +95,7 @@ async def test_the_check_of_a_frozen_service_can_be_cancelled_and_starts_no_agen
     service = agents("service").start().ready()
     service.send(signal.SIGSTOP)
     started = []
-    monkeypatch.setattr("shoal.agent.embedding.local_choice._ANSWER_SECONDS", 3600)
+    monkeypatch.setattr("shoal.agent.embedding.local_choice._RESPONSE_TIMEOUT_SECONDS", 3600)
     monkeypatch.setattr(
         "shoal.agent.embedding.child_start._spawn_agent_and_wait_until_ready", lambda *given: started.append(given)
     )

@@ -41,7 +41,7 @@ async def test_open_local_agent_starts_a_separate_agent_if_another_program_runs_
             ({"cluster": "lab"}, "not lab"),
             ({"seeds": ["127.0.0.1:1"]}, "it knows none of the seeds"),
         ):
-            found = probe_local_agent(first, config(**settings)).difference
+            found = probe_local_agent(first, config(**settings)).cluster_mismatch
             assert (found.endswith(difference), bool(found)) == (True, bool(difference))
         assert "agent.other_cluster" not in capfd.readouterr().err
         async with open_local_agent(config(cluster="lab")):

@@ -30,7 +30,7 @@ import sys
 import shoal.agent.daemon.parts as parts
 from shoal.agent.cli import main
 name = sys.argv[1]
-parts.name_of_host = lambda host, node_id: name
+parts.derive_node_name_from_hostname = lambda host, node_id: name
 sys.exit(main(sys.argv[5:]))
 """
 SHELLS = {

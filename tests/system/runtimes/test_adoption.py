@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import psutil
 import pytest
 from shoal.agent import Client, NotReserved
-from shoal.agent.integrations.adoption import await_published, reserved
+from shoal.agent.integrations.adoption import reserved, wait_until_runtime_instances_are_listed
 from shoal.capabilities import parse_requirement
 from shoal.placement import Options
 
@@ -125,9 +125,9 @@ def test_the_grace_of_an_actor_is_the_time_from_sigterm_to_sigkill(agents, pytho
 def test_await_published_blocks_until_the_agent_lists_every_instance(agents, monkeypatch):
     agent = agents("one")
     monkeypatch.setenv("SHOAL_API_SOCKET", str(agent.socket))
-    await_published("ray", {"a"})  # a driver without an agent gets no error
+    wait_until_runtime_instances_are_listed("ray", {"a"})  # a driver without an agent gets no error
     with agent.start().ready().client() as client, client.published("ray", "a", "a"), ThreadPoolExecutor() as pool:
-        joining = pool.submit(await_published, "ray", {"a", "b"})
+        joining = pool.submit(wait_until_runtime_instances_are_listed, "ray", {"a", "b"})
         assert not wait([joining], 0.5).done
         with client.published("ray", "b", "b"):
             joining.result(5)  # sooner than it gives up

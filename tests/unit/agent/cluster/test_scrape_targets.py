@@ -5,7 +5,7 @@ from shoal.agent.client.values import Worker
 from shoal.agent.cluster.scrape_targets import encode_metrics_address, node_scrape_targets, worker_scrape_targets
 from shoal.gossip.values.member import Member, Section, SectionKind, State
 
-ROSTER = SimpleNamespace(view={}, name_of=lambda node_id: f"n{node_id[-1]}", label_sources=lambda _: {})
+ROSTER = SimpleNamespace(view={}, get_node_name=lambda node_id: f"n{node_id[-1]}", label_sources=lambda _: {})
 EVERYWHERE = encode_metrics_address(("0.0.0.0", 7933))
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.config.config import Config
-from shoal.agent.config.node_name import is_valid_node_or_cluster_name, name_of_host
+from shoal.agent.config.node_name import derive_node_name_from_hostname, is_valid_node_or_cluster_name
 from shoal.agent.errors import BadConfiguration
 
 ID = "5a606e49" + "0" * 24
@@ -26,7 +26,7 @@ ID = "5a606e49" + "0" * 24
     ],
 )
 def test_a_host_name_gives_a_legal_name(host, name):
-    assert name_of_host(host, ID) == name
+    assert derive_node_name_from_hostname(host, ID) == name
     assert is_valid_node_or_cluster_name(name)
 
 

@@ -25,7 +25,7 @@ class Following:
         here = NodeRecord(node_id="desk", generation=self.run)
         message = {"event": event, "nodes": [record_to_map(each, with_capabilities=True) for each in (here, *nodes)]}
         about = {"gone": [], "token": "t", "here": "desk", "isolated": False, "now": 1000 * self.run + self.now}
-        self.replica.take(message | about)
+        self.replica.apply_message(message | about)
         return [worker.state for worker in self.replica.workers("web")]
 
     def restarts(self, after=1.0):

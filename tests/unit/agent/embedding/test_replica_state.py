@@ -16,7 +16,9 @@ def message(event="snapshot", **capabilities):
 
 def test_a_label_that_an_older_agent_knows_only_by_its_code_gets_its_name():
     replica = ReplicaState()
-    replica.take(message(labels={"os": "linux"}, unlisted=[[LABELS["gpu_cards"].code, "1 x A + 1 x B"], [60000, 1]]))
+    replica.apply_message(
+        message(labels={"os": "linux"}, unlisted=[[LABELS["gpu_cards"].code, "1 x A + 1 x B"], [60000, 1]])
+    )
     have = replica.snapshot().view.get("box").capabilities
     assert (dict(have.labels), have.unlisted) == ({"gpu_cards": "1 x A + 1 x B", "os": "linux"}, ((60000, 1),))
 
@@ -24,12 +26,12 @@ def test_a_label_that_an_older_agent_knows_only_by_its_code_gets_its_name():
 def test_an_agent_that_is_connected_but_silent_for_three_seconds_counts_as_cut_off():
     now = 0.0
     replica = ReplicaState(lambda: now)
-    replica.take(message())
+    replica.apply_message(message())
     now = 2.9
     assert replica.find("").picture.cut_off_s is None
     now = 3.5
     assert replica.find("").picture.cut_off_s == 3.5
-    replica.take(message("changed"))
+    replica.apply_message(message("changed"))
     assert replica.find("").picture.cut_off_s is None
 
 
@@ -42,7 +44,7 @@ class Program:
     def __init__(self):
         self.now = 0.0
         self.replica = ReplicaState(lambda: self.now)
-        self.replica.take(message())
+        self.replica.apply_message(message())
 
     def query_at(self, now):
         """Does what a replica does before a query. Returns the seconds that the query has waited."""
@@ -68,7 +70,7 @@ def test_after_30_s_without_agent_messages_queries_warn_and_strict_queries_find_
         assert replica.situation(options=STRICT).view.get("box").state == "suspect"
     assert caplog.messages == [OUTDATED_WARNING]
 
-    replica.take(message("changed"))
+    replica.apply_message(message("changed"))
     assert (len(replica.find(options=STRICT)), replica.find().warnings) == (1, ())
     program.query_at(100)
     assert caplog.messages == [OUTDATED_WARNING] * 2
@@ -78,7 +80,7 @@ def test_blocked_program_reads_pending_messages_before_marking_its_view_outdated
     program = Program()
     for program.now in (40, 50):  # another task blocks the loop again
         assert not any(program.replica.try_decide_if_outdated() for _ in range(100))
-    program.replica.take(message("changed"))
+    program.replica.apply_message(message("changed"))
     assert (program.query_at(50), program.replica.find().warnings, caplog.messages) == (0, (), [])
 
 

@@ -26,7 +26,7 @@ def test_install_keywords_produce_the_same_job_options_as_supervise_keywords(mon
         "time": timedelta(hours=2), "grace": 0, "drain_time": 0.0, "health_time": "1m", "ttl": 90.5, "log": "-out",
     }  # fmt: skip
     own = {"command": words, "count": 2, "node": ("a", "b"), "restart": True, "update": False, "gpu_memory": None}
-    monkeypatch.setattr(command, "_supervise", lambda typed: typed)
+    monkeypatch.setattr(command, "_run_supervise_command", lambda typed: typed)
     name, *line = functions.build_shoal_arguments("supervise", ["chat"], "--install", job | own)
     typed = command.supervise.main(name, line)
     assert (typed.count, typed.nodes, typed.install, typed.restart, typed.update) == (2, ["a", "b"], True, True, False)

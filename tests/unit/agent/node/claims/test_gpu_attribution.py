@@ -91,15 +91,15 @@ def test_memory_on_a_gpu_that_a_job_was_not_given_is_charged_to_that_job(gpus):
         assert card.see([victim], process(2, mb, below=stray), elsewhere=[stray]) == mb
     assert [*card.owners.strays.values()] == [{2: stray.claim_id}]
     assert card.see([victim], process(2, 9000)) == 9000, "it has outlived its claim"
-    assert (card.owners.peak_mb(victim), card.owners.peak_mb_on_unclaimed_gpus(victim)) == (None, {})
-    assert (card.owners.peak_mb(stray), card.owners.peak_mb_on_unclaimed_gpus(stray)) == (20_000, {0: 20_000})
+    assert (card.owners.peak_mb(victim), card.owners.peak_mb_on_gpus_outside_claim(victim)) == (None, {})
+    assert (card.owners.peak_mb(stray), card.owners.peak_mb_on_gpus_outside_claim(stray)) == (20_000, {0: 20_000})
 
 
 def test_job_is_not_charged_for_graphics_or_for_a_gpu_that_its_user_claimed_manually():
     card, job = Card(), attrs.evolve(B, gpus=[])
     assert card.see([A], process(2, 20_000, below=job), elsewhere=[job]) == 0
     card.see([], process(3, 30, below=job, computes=False), elsewhere=[job])
-    assert card.owners.peak_mb_on_unclaimed_gpus(job) == {}
+    assert card.owners.peak_mb_on_gpus_outside_claim(job) == {}
 
 
 @pytest.mark.parametrize(("is_own", "desktop_mb"), [(True, 1700), (False, 0)])
