@@ -28,7 +28,7 @@ from collections.abc import Generator
 import trio
 
 from .call_queue import MAX_CONCURRENT_REQUESTS
-from .owner_client import NodeClient
+from .node_client import NodeClient
 from .request import ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
 from .stalls import SearchOnce, StalledSearchWatchdog

@@ -28,7 +28,7 @@ from ...placement.resources.stock import Allocation, Stock
 from ..callers.caller import Caller
 from ..errors import ShoalError
 from ..protocol.frames import Answer
-from .owner_client import NodeClient
+from .node_client import NodeClient
 
 # A request that needs the resources of a cancelled worker waits for that worker to stop, until at most this many
 # seconds after the cancellation. The value must stay below the clients' timeout of 10 s.

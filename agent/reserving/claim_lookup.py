@@ -13,7 +13,7 @@ from ..errors import Refused, ShoalError, TryAgain
 from ..protocol.claim_ids import is_generated_claim_id
 from ..protocol.frames import Answer
 from .local_agent import RequestingAgent
-from .owner_client import NodeClient, run_concurrently
+from .node_client import NodeClient, run_concurrently
 
 # In a cluster of up to this many nodes, every node is asked for its claims. In a larger cluster, only the nodes that
 # are known to have claims or waiting requests are asked.

@@ -28,8 +28,8 @@ from .burst import SearchBurst
 from .cancelled_workers import CancelledWorkers, NeededCapacity
 from .claim_lookup import call_nodes, is_claim_stopping, nodes_with_claims
 from .local_agent import RequestingAgent
+from .node_client import CLEANUP_TIMEOUT_SECONDS, NodeClient, RunCall, StartTask
 from .node_renewals import NodeRenewals
-from .owner_client import CLEANUP_TIMEOUT_SECONDS, NodeClient, RunCall, StartTask
 from .pending_searches import PendingSearches
 from .request import NodeRefusal, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch

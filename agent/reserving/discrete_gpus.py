@@ -21,7 +21,7 @@ from ...placement.real_gpu_wait import (
 )
 from ..callers.caller import Caller
 from ..errors import ShoalError
-from .owner_client import NodeClient, run_concurrently
+from .node_client import NodeClient, run_concurrently
 from .request import ReserveRequest
 from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 

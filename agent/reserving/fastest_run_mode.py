@@ -19,7 +19,7 @@ from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.select import Decision
 from ...placement.rules.situation import Situation
-from .owner_client import NodeClient
+from .node_client import NodeClient
 from .request import ReserveRequest
 from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 

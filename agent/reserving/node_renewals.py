@@ -21,7 +21,7 @@ from ..callers.caller import Caller, Level
 from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error
 from ..log import Log
 from ..protocol.frames import Answer
-from .owner_client import NodeClient
+from .node_client import NodeClient
 
 log: Log = Log("shoal.api")
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import trio
 
 from ...placement.resources.demand import Demand
-from .owner_client import NodeClient
+from .node_client import NodeClient
 from .request import ReserveOutcome, ReserveRequest
 from .waiters import Waiter
 from .waitlist import CANCELLED, WaitingRequest

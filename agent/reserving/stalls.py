@@ -23,7 +23,7 @@ from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch
 from ..errors import ShoalError
-from .owner_client import NodeClient, is_alive, retry_until_answered
+from .node_client import NodeClient, is_alive, retry_until_answered
 from .request import MAX_SILENT_NODES_SHOWN, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
 

@@ -28,7 +28,7 @@ from packing import Owner, Row
 from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.section_publisher import _MIN_ACTIVE_SENDER_SECONDS
 from shoal.agent.node.claims.usage_section import publish_interval_seconds
-from shoal.agent.reserving.owner_client import NodeClient
+from shoal.agent.reserving.node_client import NodeClient
 from shoal.agent.reserving.request import ReserveRequest
 from shoal.agent.reserving.search import ClaimSearch
 from shoal.gossip import Settings, Vitals

@@ -15,7 +15,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.node_stock import resource_stock_of
 from ...cluster.doctor_facts import DoctorFacts
 from ...errors import ShoalError
-from ...reserving.owner_client import NODE_TIMEOUT_SECONDS, run_concurrently
+from ...reserving.node_client import NODE_TIMEOUT_SECONDS, run_concurrently
 from ..registry import Request
 
 # Maximum number of nodes to ask for their GPUs. Nodes that share a host address with another node are asked first.

@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 import trio
-from shoal.agent.reserving import burst, coordinator, owner_client, slow_drivers, stalls, waitlist
+from shoal.agent.reserving import burst, coordinator, node_client, slow_drivers, stalls, waitlist
 
 PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}
 
@@ -56,9 +56,9 @@ class Desk:
 @pytest.fixture
 def open_desk(open_lab, monkeypatch):
     """No call times out, so a request that waits for the wrong thing waits for ever."""
-    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr(node_client, "NODE_TIMEOUT_SECONDS", 600)
     monkeypatch.setattr(coordinator, "REQUEST_TIMEOUT_SECONDS", 600)
-    monkeypatch.setattr(owner_client, "_SUSPICION_POLL_SECONDS", 600)
+    monkeypatch.setattr(node_client, "_SUSPICION_POLL_SECONDS", 600)
 
     @contextlib.asynccontextmanager
     async def open_desk(*, stalls_after=10_000, **nodes):

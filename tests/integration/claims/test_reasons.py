@@ -8,7 +8,7 @@ import trio
 from shoal.agent import NotReserved
 from shoal.agent.cli.commands.resources.reserving import report_claim_refusal
 from shoal.agent.errors import StateUnusable
-from shoal.agent.reserving import owner_client, search
+from shoal.agent.reserving import node_client, search
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 
@@ -38,7 +38,7 @@ async def test_no_capacity_reason_omits_nodes_that_the_supervisor_excluded(open_
 
 
 async def test_refusal_reports_an_unresponsive_node_as_unresponsive_rather_than_full(open_lab, monkeypatch):
-    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(node_client, "NODE_TIMEOUT_SECONDS", 0.2)
     async with open_lab(desk=0, a=1) as lab:
 
         async def hang(*_):

@@ -7,7 +7,7 @@ import pytest
 import trio
 from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import StateUnusable
-from shoal.agent.reserving import owner_client
+from shoal.agent.reserving import node_client
 from shoal.agent.reserving.releases import GrantKey
 from shoal.placement import NodeState
 
@@ -48,8 +48,8 @@ class Gap:
 
 @pytest.fixture
 def open_gap(open_lab, monkeypatch):
-    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 600)
-    monkeypatch.setattr(owner_client, "_SUSPICION_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(node_client, "NODE_TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr(node_client, "_SUSPICION_POLL_SECONDS", 0.01)
 
     @contextlib.asynccontextmanager
     async def open_gap():

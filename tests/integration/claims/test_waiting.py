@@ -10,7 +10,7 @@ import trio
 from shoal.agent import NotReserved
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import queue_messages, wait_queue
-from shoal.agent.reserving import coordinator, node_ticket, owner_client, wait_group, waitlist
+from shoal.agent.reserving import coordinator, node_client, node_ticket, wait_group, waitlist
 
 
 async def wait_for(lab, asker, claim_id, answers, **wanted):
@@ -89,7 +89,7 @@ async def test_releasing_any_kind_of_resource_grants_the_waiting_request(open_la
 async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, signalled = owner_client.NodeClient.update_wait_queue_entry, trio.Event()
+        ask, signalled = node_client.NodeClient.update_wait_queue_entry, trio.Event()
 
         async def slow(self, request, part, summary):
             answer = await ask(self, request, part, summary)
@@ -99,7 +99,7 @@ async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_
                     await signalled.wait()
             return answer
 
-        monkeypatch.setattr(owner_client.NodeClient, "update_wait_queue_entry", slow)
+        monkeypatch.setattr(node_client.NodeClient, "update_wait_queue_entry", slow)
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
@@ -107,13 +107,13 @@ async def test_wakeup_that_arrives_before_the_enqueue_response_is_not_lost(open_
 async def test_wait_queue_renewal_that_arrives_after_its_withdrawal_is_refused(open_lab, monkeypatch, asker):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, sent = owner_client.NodeClient.update_wait_queue_entry, []
+        ask, sent = node_client.NodeClient.update_wait_queue_entry, []
 
         async def noted(*arguments):
             sent.append(arguments)
             return await ask(*arguments)
 
-        monkeypatch.setattr(owner_client.NodeClient, "update_wait_queue_entry", noted)
+        monkeypatch.setattr(node_client.NodeClient, "update_wait_queue_entry", noted)
         await stand_in_line(lab, nursery, asker, "next", {}, gpus=1)
         await lab.call("box", "release", claim_id="first")
         await lab.until(lambda: lab.books("box")._attempts._withdrawn_attempts)

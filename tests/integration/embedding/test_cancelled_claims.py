@@ -18,7 +18,7 @@ def delay_claim(monkeypatch):
     claim = ClaimManager.grant_claims
     for limit in (
         "api.remote.RESPONSE_TIMEOUT_SECONDS",
-        "reserving.owner_client.NODE_TIMEOUT_SECONDS",
+        "reserving.node_client.NODE_TIMEOUT_SECONDS",
         "reserving.coordinator.REQUEST_TIMEOUT_SECONDS",
     ):
         monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too

@@ -3,7 +3,7 @@
 from unittest import mock
 
 import pytest
-from shoal.agent.cli.commands.jobs.of_others import cancel_all_work_of_user
+from shoal.agent.cli.commands.jobs.admin_cancel import cancel_all_work_of_user
 from shoal.agent.errors import NoMatch, NoPermission, Unreachable
 
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.commands.jobs import control, of_others
+from shoal.agent.cli.commands.jobs import admin_cancel, control
 from shoal.agent.errors import NoMatch, UsageError
 
 
@@ -35,7 +35,7 @@ def cancel(agent, word, user=None):
 
 @pytest.fixture(autouse=True)
 def as_root(monkeypatch):
-    monkeypatch.setattr(of_others, "belongs_to_current_user", lambda row: row["user"] == "root")
+    monkeypatch.setattr(admin_cancel, "belongs_to_current_user", lambda row: row["user"] == "root")
 
 
 def test_only_the_task_with_the_shown_id_is_cancelled():
@@ -47,7 +47,7 @@ def test_only_the_task_with_the_shown_id_is_cancelled():
 
 def test_array_cancel_removes_waiting_tasks_first_and_catches_a_task_that_starts_meanwhile(monkeypatch):
     clock = iter(range(99))
-    monkeypatch.setattr(of_others, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
+    monkeypatch.setattr(admin_cancel, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
     agent = Agent([row("ann", "1_1")], [row("ann", "1_3", count=3)], later=[row("ann", "1_2"), row("bob", "1")])
     assert cancel(agent, "1@alpha")["tasks"] == 5
     assert agent.cancelled == ["ann 1_3 alpha", "ann 1_1 alpha", "ann 1_2 alpha"]

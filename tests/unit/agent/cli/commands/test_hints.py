@@ -7,7 +7,7 @@ import pytest
 from shoal.agent.cli import main
 from shoal.agent.cli.commands import control
 from shoal.agent.cli.commands.jobs import listing
-from shoal.agent.cli.commands.jobs.everyone import summarise_claims_by_job
+from shoal.agent.cli.commands.jobs.all_users import summarise_claims_by_job
 from shoal.agent.cli.commands.workers import shell_safe_worker_addresses
 from shoal.agent.cli.table import LABELS_HINT
 from shoal.agent.client.checked_client import CheckedClient

@@ -22,7 +22,7 @@ from ....protocol.service_status import ServiceStatus
 from ... import claim_texts, output
 from ...output import TableRow
 from ...service_texts import format_last_failure
-from .elsewhere import format_truncated_list, read_queues_in_parallel, shared_home_queue_clients
+from .remote_queues import format_truncated_list, read_queues_in_parallel, shared_home_queue_clients
 
 # Maximum number of finished jobs to search in each job queue, starting with the newest.
 _MAX_SEARCHED_JOBS = 1000

@@ -16,7 +16,7 @@ from ....jobs.queue.batch import JobId, parse_job_id
 from ....jobs.queue.client import belongs_to_current_user
 from ... import claim_texts, output
 from ...output import Answer, TableRow
-from .elsewhere import format_truncated_list
+from .remote_queues import format_truncated_list
 
 # After cancelling a task of an array job, wait this long for the owner's job queue to start another task.
 _NEXT_TASK_WAIT_SECONDS = 2.0
