@@ -45,8 +45,9 @@ def pytest_timeout_set_timer(item, settings):
     """Makes the alarm of pytest-timeout repeat, and wraps its signal handler so that trio tasks can clean up."""
     result = yield
     item.stash[_SETTINGS] = settings
-    if callable(fail := signal.getsignal(signal.SIGALRM)):
-        signal.signal(signal.SIGALRM, _make_trio_safe_alarm_handler(fail))
+    timeout_handler = signal.getsignal(signal.SIGALRM)
+    if callable(timeout_handler):
+        signal.signal(signal.SIGALRM, _make_trio_safe_alarm_handler(timeout_handler))
         signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(ALARM_REPEAT_SECONDS, settings.timeout))
     return result
 
@@ -69,7 +70,10 @@ def pytest_runtest_teardown(item):
 
 
 def _is_in_trio():
-    """Returns True inside `trio.run`. The oldest trio version that shoal supports lacks `in_trio_run` for this."""
+    """Returns True inside `trio.run`.
+
+    The check is written out, because the oldest trio version that shoal supports lacks `in_trio_run`.
+    """
     try:
         trio.current_time()
     except RuntimeError:

@@ -81,13 +81,18 @@ def openapi() -> str:
     from shoal.agent.api.http.openapi import document
     from shoal.agent.api.http.routes import Routes
 
-    def lines(value: Any, depth: int) -> str:
+    def format_json(value: Any, depth: int) -> str:
+        """Returns `value` as JSON, with one line for each key of the outer `depth` levels of dicts."""
         if depth == 0 or not isinstance(value, dict):
             return json.dumps(value)
-        items = (f"{json.dumps(key)}: {lines(item, depth - (key != 'components'))}" for key, item in value.items())
-        return "{\n" + ",\n".join(items) + "\n}"
+        lines = []
+        for key, item in value.items():
+            # Expand "components" one level further, because the schemas are nested one level deeper than the paths.
+            item_depth = depth if key == "components" else depth - 1
+            lines.append(f"{json.dumps(key)}: {format_json(item, item_depth)}")
+        return "{\n" + ",\n".join(lines) + "\n}"
 
-    return lines(document(Routes(api_for(None).calls).routes), 2) + "\n"
+    return format_json(document(Routes(api_for(None).calls).routes), 2) + "\n"
 
 
 def settings() -> str:
@@ -118,11 +123,12 @@ def metrics() -> str:
     """Returns a Markdown table of the agent's Prometheus metrics, with their types and labels."""
     from shoal.agent.api.http import api_metrics, service_metrics
     from shoal.agent.daemon import capacity_metrics
-    from shoal.agent.daemon import metrics as of_parts
+    from shoal.agent.daemon import metrics as daemon_metrics
 
     rows = [
         (f"`{metric.name}`", str(metric.kind), ", ".join(f"`{label}`" for label in metric.labels), metric.help)
-        for metric in (*capacity_metrics.METRICS, *service_metrics.METRICS, *of_parts.METRICS, *api_metrics.METRICS)
+        for module in (capacity_metrics, service_metrics, daemon_metrics, api_metrics)
+        for metric in module.METRICS
     ]
     return table(("metric", "kind", "labels", "meaning"), rows)
 

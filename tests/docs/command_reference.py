@@ -55,10 +55,8 @@ def _find_shared_flags(parsers):
 
     If a flag has several such definitions, the most common definition is returned.
     """
-    counts, shared = (
-        Counter(row for parser in parsers for row in _describe_arguments(parser) if _extract_long_flag(row)),
-        {},
-    )
+    counts = Counter(row for parser in parsers for row in _describe_arguments(parser) if _extract_long_flag(row))
+    shared = {}
     for row, count in counts.most_common():
         if count > 1:
             shared.setdefault(_extract_long_flag(row), row)
@@ -67,7 +65,8 @@ def _find_shared_flags(parsers):
 
 def _format_command_section(name, example, parser, shared):
     """Returns the Markdown section about one command. Flags in `shared` are only named, with a link to their table."""
-    parts, rows = [f"### {name}", parser.description, f"`{example}`"], _describe_arguments(parser)
+    parts = [f"### {name}", parser.description, f"`{example}`"]
+    rows = _describe_arguments(parser)
     if own := [row for row in rows if row not in shared]:
         parts.append("\n".join(f"- {usage}: {meaning}" for usage, meaning in own))
     if flags := [f"`{_extract_long_flag(row)}`" for row in rows if row in shared]:

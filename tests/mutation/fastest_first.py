@@ -13,6 +13,7 @@ TIMES = Path(__file__).with_name("times.json")
 # order, and can still share their module's fixtures.
 STEP_SECONDS = 0.25
 
+# The recorded duration of each test in seconds, by pytest node id.
 known = json.loads(TIMES.read_text()) if TIMES.exists() else {}
 
 

@@ -47,11 +47,14 @@ class Mutant:
     def is_listed_as_equivalent(self):
         """Returns True if `equivalent.toml` lists this mutation as one that cannot change the program's behaviour."""
 
-        def bare(lines):
+        def strip_whitespace(lines):
             return ["".join(line.split()) for line in lines]
 
-        listed = tomllib.loads(EQUIVALENT.read_text()).get(self.path, ())
-        return any(bare(entry["diff"].strip().splitlines()) == bare(self.changes()) for entry in listed)
+        entries = tomllib.loads(EQUIVALENT.read_text()).get(self.path, ())
+        return any(
+            strip_whitespace(entry["diff"].strip().splitlines()) == strip_whitespace(self.changes())
+            for entry in entries
+        )
 
 
 class _DropCondition:

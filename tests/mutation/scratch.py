@@ -33,16 +33,20 @@ class Scratch:
     """
 
     def __init__(self, source, folder):
-        self.tree, self.log = folder / "tree", folder / "log"
-        self._python, self._child = folder / "venv/bin/python", None
+        """Copies the repository at `source` into `folder`, and creates a virtual environment for the copy."""
+        self.tree = folder / "tree"
+        self.log = folder / "log"
+        self._python = folder / "venv/bin/python"
+        self._child = None
         left_out = {".git", ".venv", "build", "dist"}
-        shutil.copytree(source, self.tree, ignore=lambda at, _: left_out if Path(at) == source else ())
+        shutil.copytree(source, self.tree, ignore=lambda directory, _: left_out if Path(directory) == source else ())
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
         (packages / "shoal").symlink_to(self.tree)
         # Make the current environment's libraries importable. Python ignores the .pth files inside a folder that is
         # added this way, so the editable installation of the real shoal stays hidden.
         (packages / "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n")
+        # Create the `shoal` command, which pip would otherwise have installed.
         script = self._python.with_name("shoal")
         script.write_text(f"#!{self._python}\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n")
         script.chmod(0o755)

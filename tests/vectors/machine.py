@@ -88,10 +88,11 @@ class PretendReader:
         """Returns the path with its symbolic links resolved. With `last=False`, a final link is not followed."""
         if not self._links:
             return posixpath.normpath(path) if "/." in path or "//" in path else path
+        # Replace the leftmost link in each round, and give up after 40 rounds, as Linux does.
         for _ in range(40):
             parts = path.split("/")
-            ends = range(2, len(parts) + 1 if last else len(parts))
-            prefixes = ["/".join(parts[:end]) for end in ends]
+            prefix_lengths = range(2, len(parts) + 1 if last else len(parts))
+            prefixes = ["/".join(parts[:length]) for length in prefix_lengths]
             link = next((prefix for prefix in prefixes if prefix in self._links), None)
             if link is None:
                 return posixpath.normpath(path)
@@ -249,7 +250,8 @@ class Pretend:
     def __init__(self, given):
         """Builds the fakes from `given`, the dict that describes the machine."""
         self.given = dict(given)
-        # Create a file for each program that has a configured result, so that detection finds the program installed.
+        # Create a file for each program that has a configured result, so that detection finds the program installed. A
+        # recorded `nvidia-smi --query...` is the exception, and creates no file.
         for key in given:
             if key.startswith("cmd:") and not key.startswith("cmd:nvidia-smi --query"):
                 program = key[4:].split()[0]
@@ -307,9 +309,11 @@ class Pretend:
         return HttpAnswer(status=response["status"], json=body)
 
     def _fake_run_program(self, argv, **limits):
-        name = argv[0].rpartition("/")[2]
-        lines = (" ".join([program, *argv[1:]]) for program in (name, argv[0]))
-        result = next((self.given[f"cmd:{line}"] for line in lines if f"cmd:{line}" in self.given), {"errno": "ENOENT"})
+        """Returns or raises the result that the machine's description gives for this command line."""
+        # The description may name the program with or without its directory.
+        program_name = argv[0].rpartition("/")[2]
+        keys = ("cmd:" + " ".join([program, *argv[1:]]) for program in (program_name, argv[0]))
+        result = next((self.given[key] for key in keys if key in self.given), {"errno": "ENOENT"})
         if isinstance(result, str):
             return ProgramAnswer(code=0, output=result)
         if "errno" in result or "error" in result:

@@ -28,6 +28,7 @@ from shoal.placement.wire.requests import options_from_map, policy_from_map
 from tests.deadlines import PATIENCE
 from tests.integration.conditions.judge import LABELS, Outcome
 
+# The keyword arguments with which a request asks for an amount of a resource.
 AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
 
 
@@ -133,25 +134,31 @@ def call_query_method(method, client_type, cluster, arguments):
 
     `method` is the method's name, and `client_type` names the type of client, such as "aio".
     """
-    result = cluster.finished(getattr(cluster.handles[client_type], method)(**move_copies_to_count_option(arguments)))
-    is_replaced = isinstance(arguments.get("task"), placement.Task) and not set(AMOUNTS).isdisjoint(arguments)
+    client_method = getattr(cluster.handles[client_type], method)
+    result = cluster.finished(client_method(**move_copies_to_count_option(arguments)))
+
+    # If a keyword such as `cpus` replaces the resource amounts of a `Task`, leave the warnings of `situation` and
+    # `explain` unchecked.
+    has_task_object = isinstance(arguments.get("task"), placement.Task)
+    replaces_task_amounts = has_task_object and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
+        # `situation` only builds the request, so choose the nodes with the placement library.
         decision = placement.select_best_node(cluster.nodes["members"], result)
-        return Outcome(node_names(decision.chosen), None if is_replaced else decision.warnings)
+        return Outcome(node_names(decision.chosen), None if replaces_task_amounts else decision.warnings)
     if method == "explain":
-        return Outcome(node_names(result.chosen), None if is_replaced else result.hints)
+        return Outcome(node_names(result.chosen), None if replaces_task_amounts else result.hints)
     return Outcome(node_names(getattr(result, "nodes", result)), getattr(result, "warnings", ()))
 
 
 def enter_and_exit_context(cluster, context_manager):
     """Enters and immediately exits a sync or async context manager, and returns the value that it yielded."""
 
-    async def entered():
+    async def enter_and_exit_async():
         async with context_manager as value:
             return value
 
     if not hasattr(context_manager, "__enter__"):
-        return cluster.finished(entered())
+        return cluster.finished(enter_and_exit_async())
     with context_manager as value:
         return value
 
@@ -183,9 +190,8 @@ def call_hold_method(cluster, arguments):
 
 
 def call_place_claim_method(cluster, arguments):
-    return read_outcome_and_release_claims(
-        cluster, cluster.client.place_claim(claim_id=new_id(), **{"task": "", **arguments})
-    )
+    response = cluster.client.place_claim(claim_id=new_id(), **{"task": "", **arguments})
+    return read_outcome_and_release_claims(cluster, response)
 
 
 def call_place_method_with_claim(cluster, arguments):
@@ -313,9 +319,10 @@ def run_shoal_command(command, cluster, arguments):
     """Runs a `shoal` command with JSON output, and returns the chosen nodes and the warnings."""
     if command == "place":
         arguments = {"task": "compile", **arguments}
-    words = arguments_to_flags(cluster, arguments, "--copies" if command.startswith("claim") else "--count")
+    copies_flag = "--copies" if command.startswith("claim") else "--count"
+    flags = arguments_to_flags(cluster, arguments, copies_flag)
     with contextlib.redirect_stdout(io.StringIO()) as printed:
-        main([*command.split(), "-o", "json", *words])
+        main([*command.split(), "-o", "json", *flags])
     response = json.loads(printed.getvalue())
     assert response.get("error", {}).get("kind") in (None, "no-match", "refused"), response
     return read_outcome_and_release_claims(cluster, response)

@@ -25,8 +25,8 @@ LABELS = {
     "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
     "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
-    # "nas" accepts only work that explicitly asks for it. It has the best hardware and a rack of its own, so any other
-    # work would land there if that restriction were ignored.
+    # The node "nas" accepts only work that explicitly asks for it. Its hardware is as good as any, and it has its own
+    # rack, so it would attract other work if shoal ignored that restriction.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
 # Extra configuration sections for some of the agents, by node name.
@@ -43,7 +43,7 @@ class Condition(NamedTuple):
 
     - `way` names the syntax in which the request states its constraint, such as "selector".
     - `given` holds the request's keyword arguments, named as in `Client.reserve`.
-    - `each` is a predicate on the labels of one chosen node.
+    - `each` is a predicate on one chosen node, given as a dict of its labels, custom resources and name.
     - `together` is a predicate on the list of all chosen nodes.
     - If `warning` is set, shoal may ignore the constraint, provided that it gives a warning with this text.
     - `only` limits the test case to the entry points whose names contain one of these strings.

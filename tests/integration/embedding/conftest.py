@@ -13,7 +13,7 @@ GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 3276
 
 
 async def poll_until(predicate):
-    """Polls until the function `holds` returns true, and fails after a timeout."""
+    """Polls until the function `predicate` returns true, and fails after a timeout."""
     with trio.fail_after(PATIENCE):
         while not predicate():  # noqa: ASYNC110 - the agent has no event to wait on
             await trio.sleep(0.05)

@@ -34,6 +34,7 @@ ITERATOR_METHODS = {"watch", "events", "stream"}
 CLIENT_METHODS = methods_of(Client)
 AIO_METHODS = CLIENT_METHODS - {"labels_set", "labels_unset"}
 THREAD_METHODS = AIO_METHODS - {"close"} | {"changes", "on_change"}
+# The names of the methods that are async on an agent that is embedded in a trio program.
 AWAITED_IN_TRIO = methods_of(ClaimCalls) | {"published", "watch", "supervise", "joined"}
 EMBEDDED_METHODS = methods_of(Queries) | AWAITED_IN_TRIO | {"replica", "changes", "situation"}
 
@@ -108,6 +109,8 @@ class Caller:
             yield
 
     def __getattr__(self, name):
+        """Returns an async version of the wrapped client's method `name`. Each use is recorded in `self.called`."""
+
         def method(*args, **keywords):
             self.called.add(name)
             bound = functools.partial(getattr(self.target, name), *args, **keywords)
@@ -157,7 +160,10 @@ class Caller:
 
     @contextlib.asynccontextmanager
     async def _open_iterator(self, is_awaited, method):
-        """Yields an async function that fetches the next item of the iterator `method()`, and closes it afterwards."""
+        """Yields an async function that fetches the next item of the iterator `method()`.
+
+        The iterator is closed when the `async with` block ends.
+        """
         items = method()
         if is_awaited:
             async with contextlib.aclosing(items):

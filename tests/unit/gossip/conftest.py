@@ -88,9 +88,10 @@ class Kit:
         `accusers` are the numbers of the nodes whose probes of a suspect failed. `refused` are the accusers that got
         "connection refused".
         """
-        prefixes, refused_prefixes = (tuple(sorted(self.id(each)[:8] for each in ids)) for ids in (accusers, refused))
+        accuser_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in accusers))
+        refused_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in refused))
         return MemberStatus(
-            self.id(number), generation, incarnation, rank, self.address(number), prefixes, refused_prefixes
+            self.id(number), generation, incarnation, rank, self.address(number), accuser_prefixes, refused_prefixes
         )
 
     def row(

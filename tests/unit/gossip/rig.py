@@ -83,8 +83,9 @@ class Rig:
         return [message for message, _ in self.kit.opened(self.core._effects, kind)]
 
     def receivers(self, kind=None):
-        """Returns the number of the destination node of each sent message, optionally only for the message class
-        `kind`.
+        """Returns the number of the destination node of each sent message.
+
+        If `kind` is given, only messages of that class count.
         """
         return [int(host.rpartition(".")[2]) for _, (host, _) in self.kit.opened(self.core._effects, kind)]
 

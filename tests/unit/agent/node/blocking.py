@@ -14,7 +14,7 @@ from shoal.agent.node.schedule import NodeSchedule
 def _make_blocking_method(plan, queue_attribute="changes"):
     """Returns a synchronous method that plans a state change with `plan`, writes it to disk, and applies it.
 
-    `queue` is the name of the attribute that holds the object's `ChangeQueue`.
+    `queue_attribute` names the attribute that holds the object's queue of pending changes.
     """
 
     def method(self, *args, **keywords):
@@ -40,6 +40,9 @@ class BlockingKeys(KeyManager):
     _adopt_keys_of_member = _make_blocking_method(KeyManager.plan_document_adoption)
 
     def _queue_document(self, document, member, epochs):
-        """Processes a key list that another node has gossiped at once, instead of leaving it for a background task."""
+        """Immediately processes a list of encryption keys that another node has gossiped.
+
+        The base class would leave the list for a background task.
+        """
         super()._queue_document(document, member, epochs)
         self._adopt_keys_of_member(member.node_id)

@@ -27,7 +27,8 @@ def worker(instance, state="ready", *, started=1, **labels):
 
     Further keywords become labels with the prefix `shoal.`.
     """
-    node, labels = instance[0], {f"shoal.{key}": value for key, value in labels.items()}
+    node = instance[0]
+    labels = {f"shoal.{key}": value for key, value in labels.items()}
     return Worker("w", instance, "-", node, state, "ann", instance, labels, node, started, state == "draining")
 
 
@@ -75,7 +76,7 @@ class Scene:
         self.closed = {}
         # The nodes on which a stopped worker still holds its resources.
         self.vacating = ()
-        # The supervisor's own node if it has lost contact with all other nodes, or else None.
+        # The id of the supervisor's own node if that node has lost contact with all other nodes, or else None.
         self.isolated_on = None
         # Further fields for the supervisor's input (`ServiceView`), such as `has_requests`.
         self.demand = {}

@@ -71,15 +71,15 @@ class VirtualThreads:
         assert not self.errors
 
     def _register_waiting_thread(self, predicate, seconds):
-        """Registers a thread as waiting for the predicate `predicate`, with a timeout of `seconds`.
+        """Registers a thread as waiting until `predicate()` is true, for at most `seconds`.
 
         Returns the semaphore on which that thread must block.
         """
         gate = threading.Semaphore(0)
-        is_test = threading.current_thread() not in self.threads
-        self._waiters.append(
-            _WaitingThread(gate, predicate, min(self.now + seconds, _HANG_TIMEOUT_SECONDS if is_test else math.inf))
-        )
+        # Wake the test's own thread at the hang timeout at the latest, so that a hung test fails.
+        is_test_thread = threading.current_thread() not in self.threads
+        latest_wake_time = _HANG_TIMEOUT_SECONDS if is_test_thread else math.inf
+        self._waiters.append(_WaitingThread(gate, predicate, min(self.now + seconds, latest_wake_time)))
         return gate
 
     def _wake_next_thread(self):
