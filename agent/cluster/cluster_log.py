@@ -115,7 +115,7 @@ class ClusterLog:
             return
         old_address_field: dict[str, str] = {}
         if previous_record is not None and previous_record.addr != record.addr:
-            old_address_field["before"] = previous_record.addr
+            old_address_field = {"before": previous_record.addr}
         match kind:
             case ChangeKind.JOINED:
                 self._log.info("node.joined", **_node_log_fields(record), state=str(record.state))

@@ -62,7 +62,8 @@ def test_arbitrary_id_credit_and_deadline_values_raise_only_bad_argument(value, 
     refused(BadArgument, lambda: split_off_initial_credit({"credit": value}))
     refused(BadArgument, lambda: split_off_initial_credit(arguments))
     refused(BadArgument, lambda: CONTROL_HANDLERS[control]({}, arguments))
-    if type(value) is not int and value is not None:
+    is_whole_number = type(value) is int or (type(value) is float and value.is_integer())
+    if not is_whole_number and value is not None:
         assert refused(BadArgument, lambda: cancel_scope_for_request({"deadline_ms": value}))
 
 

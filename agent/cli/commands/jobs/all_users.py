@@ -45,8 +45,8 @@ def summarise_claims_by_job(claims: Iterable[TableRow], waiters: Iterable[TableR
     for list_index, rows in enumerate((claims, waiters)):
         for row in rows:
             # Group by the job id without its task index, or by the claim id if the claim belongs to no job.
-            array_job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.qualified_job_id(row))
-            job_id = array_job_id or _GANG_SUFFIX_PATTERN.sub("", row["claim_id"])
+            id_without_index = _TASK_INDEX_PATTERN.sub("", claim_texts.qualified_job_id(row))
+            job_id = id_without_index or _GANG_SUFFIX_PATTERN.sub("", row["claim_id"])
             rows_by_job.setdefault((row["user"], job_id), ([], []))[list_index].append(row)
     sorted_by_user = sorted(rows_by_job.items(), key=lambda item: item[0][0])
     return [_build_job_summary_row(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]

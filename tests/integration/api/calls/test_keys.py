@@ -58,7 +58,7 @@ async def test_keys_install_applies_a_pending_rotation_that_the_new_key_verifies
     newest = b"\x03" * 32
     cluster.add(2, NEW).rotate(key_text(newest), None)  # only NEW proves this node's document
     member = cluster.member(2, State.ALIVE)
-    sealed.connect(here=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
+    sealed.connect(local_node_id=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
     sealed.handle_key_report(member)
     await sealed.process_queued_documents()
     assert newest not in sealed.ring.keys
@@ -95,7 +95,7 @@ async def test_key_calls_are_refused_on_an_agent_without_an_encryption_key(answe
 
 
 async def test_every_key_call_requires_admin_permission(serving):
-    levels = {name: serving.call(name).level for name in serving.names if name.startswith("keys_")}
+    levels = {name: serving.get_call(name).level for name in serving.call_names if name.startswith("keys_")}
     assert set(levels.values()) == {Level.ADMIN}
     assert len(levels) == 6
 

@@ -121,7 +121,9 @@ def test_after_a_queue_takeover_tasks_and_ssh_use_the_new_hosts_login_variables(
     old = {b"TMPDIR": b"/old", b"DISPLAY": b":0", b"SSH_AUTH_SOCK": b"/old/keys", b"SEED": b"1"}
     queue.store.add_job(BatchJob(spec=spec.replace(variables=old)), [0], "token", queue.now)
     login = {b"TMPDIR": b"/new", b"SEED": b"2", b"OF_THE_SHELL": b"x"}
-    queue.dispatcher = Dispatcher(queue.store, queue.links, queue._ask, lambda: queue.now, login_variables=login)
+    queue.dispatcher = Dispatcher(
+        queue.store, queue.links, queue._create_fake_waiter, lambda: queue.now, login_variables=login
+    )
     queue.dispatcher.reconcile_requests()
     queue.prepare("here")
     assert queue.links.last(PrepareCopy).variables == {b"TMPDIR": b"/new", b"SEED": b"1"}

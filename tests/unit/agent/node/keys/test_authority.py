@@ -357,7 +357,7 @@ def test_newly_refused_key_document_wakes_the_periodic_recheck(cluster):
     one.refused_documents.clear()
     sender = cluster.member(9, State.ALIVE)
     KeyManager._queue_document(one, one.reports.handle_key_report(sender), sender, [])  # queues it, without a verdict
-    one._wake = trio.Event()  # as `run` does
+    one._carrier_check_requested = trio.Event()  # as `run` does
     one.changes.execute_blocking(lambda: one.plan_document_adoption(sender.node_id))
     assert one.refused_documents
-    assert one._wake.is_set()
+    assert one._carrier_check_requested.is_set()
