@@ -31,7 +31,7 @@ def test_each_curve_rises_monotonically_to_100_percent(report):
         assert shares[-1] == 1.0
 
 
-def test_the_plot_has_a_line_for_each_point(report):
+def test_plot_has_one_text_row_for_each_curve_point(report):
     lines = trial.plot_curves(report)
     assert len(lines) == sum(len(points) + 1 for points in trial.dissemination_curves(report).values())
     assert lines[-1].endswith("#" * 40)

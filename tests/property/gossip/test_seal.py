@@ -73,7 +73,7 @@ def test_an_encrypted_frame_with_any_flipped_bit_is_refused(payload: bytes, data
 
 
 @given(news, st.randoms(use_true_random=False))
-def test_repeated_packets_change_nothing(told: list[list[MemberRow]], chance: Random):
+def test_replayed_encrypted_packets_leave_the_node_state_unchanged(told: list[list[MemberRow]], chance: Random):
     sender, node = seal(1), sealed_node()
     frames = [
         sender.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(b"s" * 16, 1, 0), map(pack_row, each))) for each in told

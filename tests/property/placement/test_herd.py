@@ -92,7 +92,7 @@ def granted_at_first_try(seed, pick):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_choices_on_stale_views_gets_95_percent_granted_at_the_first_try(seed):
+def test_power_of_two_choices_on_stale_views_gets_95_percent_of_claims_granted_at_first_try(seed):
     assert granted_at_first_try(seed, Pick.TWO_CHOICES) >= 0.95
 
 

@@ -47,7 +47,7 @@ def test_model_uses_free_capacity_first_and_then_evicts_the_least_recently_used_
     assert lab.evicted == ["c", "a"]
 
 
-def test_one_large_worker_is_evicted_instead_of_two_small_ones():
+def test_one_large_worker_is_evicted_instead_of_two_small_workers():
     lab = lab_with([1], a=5, b=5, large=12, new=10)
     use(lab, "a", "b", "large", "new")
     assert lab.evicted == ["large"]

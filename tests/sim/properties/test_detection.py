@@ -10,7 +10,7 @@ from shoal.gossip.simulator.cluster import Network
 
 
 @pytest.mark.parametrize(("count", "runs"), [(3, 120), (10, 100), pytest.param(100, 40, marks=pytest.mark.big)])
-def test_p1_a_crashed_node_is_pinged_soon(count, runs):
+def test_p1_crashed_node_is_soon_probed_by_a_surviving_member(count, runs):
     probing.first_ping_comes_soon(0, count=count, runs=runs)
 
 

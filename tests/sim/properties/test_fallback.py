@@ -79,7 +79,7 @@ def test_after_faults_command_workers_leave_fallback_hardware_while_actors_never
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_when_fast_gpus_return_workers_migrate_at_most_once_without_lost_replicas(seeds):
+def test_worker_migrations_when_fast_gpus_return_are_bounded_and_keep_all_replicas_serving(seeds):
     moves = 0
     for seed in seeds:
         world = mixed_world(seed)

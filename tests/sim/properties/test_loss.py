@@ -44,7 +44,7 @@ def p5(monkeypatch, count, seconds, seed):
     return probes, accusations
 
 
-def test_the_formula_predicts_64_suspicions_in_10000_probes_at_10_percent_loss():
+def test_suspicion_rate_formula_predicts_64_per_10000_probes_at_10_percent_loss():
     assert suspicions_per_probe(0.1) == pytest.approx(6.4e-3, rel=0.01)
 
 

@@ -374,5 +374,5 @@ def test_the_unmutated_protocol_passes_each_check(checker, seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("checker", dict.fromkeys(c for _, c in PROPERTIES if c not in LONG), ids=name_of)
-def test_the_unmutated_protocol_has_each_property_at_the_sizes_of_the_mutation_tests(checker):
+def test_unmutated_protocol_passes_the_property_checks_that_the_mutation_tests_use(checker):
     checker(0)

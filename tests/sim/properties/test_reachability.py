@@ -46,7 +46,7 @@ def test_p16_a_node_with_a_wrong_address_is_shown_as_unreachable_by_all_despite_
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("count", [3, 32])
-def test_a_node_is_reachable_again_when_packets_pass(seed, count):
+def test_unreachable_node_is_marked_reachable_once_its_advertised_address_works(seed, count):
     cluster = with_a_wrong_address(count, seed)
     assert cluster.run_until(lambda: len(unreachable_to(cluster, count - 1)) == count, 60.0)
     cluster.by_address[NOBODYS] = cluster.machines[-1]

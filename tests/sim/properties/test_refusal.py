@@ -18,7 +18,7 @@ def test_p15_a_killed_agent_is_declared_dead_by_all_within_6_s():
     assert max(last for _, last in times) <= 6.0
 
 
-def test_p15_with_a_refused_timeout_of_0_a_killed_agent_gets_the_normal_suspicion_timeout():
+def test_p15_killed_agent_gets_the_normal_suspicion_timeout_if_fast_icmp_detection_is_off():
     times = refusal.crash_times(1, settings=Settings.lan(refused_timeout=0.0))
     assert min(last - first for first, last in times) > 5.0
 
@@ -72,7 +72,7 @@ def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.long), 0.1])
-def test_p15_packet_loss_with_the_refused_timeout_on_gets_no_node_declared_dead(loss):
+def test_p15_packet_loss_gets_no_node_declared_dead_with_fast_icmp_detection_enabled(loss):
     checks.loss_makes_no_node_dead(7, seconds=300.0, loss=loss)
 
 

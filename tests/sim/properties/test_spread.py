@@ -26,7 +26,7 @@ def test_p3_an_update_reaches_10000_nodes_within_nine_gossip_ticks(loss):
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize(("count", "seconds"), [(64, 3.5), pytest.param(1000, 6.0, marks=pytest.mark.big)])
-def test_a_section_too_large_for_a_packet_spreads_by_pulls(count, seconds, seed):
+def test_published_data_too_large_for_a_packet_still_reaches_all_nodes(count, seconds, seed):
     """In a cluster that has run for some time. Soon after the start, gossip misses nodes more often."""
     cluster = checks.established_cluster(count, seed)
     cluster.run(40.0)

@@ -74,7 +74,7 @@ async def test_an_agent_without_a_key_keeps_the_address_of_its_last_peer(lab):
 
 @pytest.mark.long
 @scene
-async def test_only_about_two_of_nine_members_keep_pinging_a_long_dead_machine(lab):
+async def test_fewer_than_half_of_nine_members_keep_pinging_a_long_dead_machine(lab):
     *_, box = await lab.add(*"abcdefghij")
     await box.lose_power()
     await trio.sleep(MINUTE)

@@ -138,7 +138,7 @@ def test_halves_that_have_reaped_each_other_merge_when_the_partition_heals(seed)
     )
 
 
-def test_an_address_that_never_answers_is_forgotten_like_a_dead_member():
+def test_stored_peer_address_that_never_answers_is_eventually_dropped_and_no_longer_pinged():
     cluster = settled(3, 1, reap_after=300.0, forget_after=900.0)
     down(cluster, range(3))
     up(cluster, [0, 1])

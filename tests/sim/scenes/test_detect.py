@@ -54,7 +54,7 @@ def test_a_crashed_node_among_64_is_declared_dead_by_all_within_14_s():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_member_reports_a_quick_restart_as_one_replacement(seed):
+def test_quick_restart_causes_only_one_replaced_event_on_every_other_member(seed):
     cluster = grown(16, seed)
     cluster.observed_changes.clear()
     cluster.crash(5)

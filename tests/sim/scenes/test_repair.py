@@ -70,7 +70,7 @@ def passive_cluster(count):
 
 @pytest.mark.big
 @pytest.mark.parametrize(("count", "timeouts", "seconds"), [(5000, 1, 8), (1500, 3, 60)])
-def test_a_join_completes_although_a_page_times_out(count, timeouts, seconds, monkeypatch):
+def test_join_completes_although_fetching_a_page_of_the_member_table_times_out(count, timeouts, seconds, monkeypatch):
     cluster = passive_cluster(count)
     joiner, ask, pages = cluster.add(), cluster._start_tcp_request, []
 

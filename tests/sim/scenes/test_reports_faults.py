@@ -40,7 +40,7 @@ def test_serf_216_a_node_whose_udp_is_blocked_stays_alive_and_is_flagged_udp_bro
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_consul_733_a_quick_restart_at_a_new_address_is_reported_as_one_replacement(seed):
+def test_consul_733_quick_restart_at_a_new_address_causes_one_replaced_event(seed):
     assert scenes.restart_is_one_replacement(seed, count=64) <= 1.2
 
 

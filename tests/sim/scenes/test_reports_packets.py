@@ -61,7 +61,7 @@ def test_serf_336_a_frame_with_any_flipped_bit_is_refused_and_changes_no_table()
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_memberlist_358_values_at_the_end_of_their_range_are_refused(seed):
+def test_memberlist_358_member_statuses_with_out_of_range_version_numbers_are_refused(seed):
     scenes.limits_are_refused(seed)
 
 
@@ -85,7 +85,7 @@ def test_al8n_197_member_statuses_in_any_order_merge_to_the_same_status(order):
 
 
 @pytest.mark.parametrize("step", [32, pytest.param(1, marks=pytest.mark.big)])
-def test_alertmanager_1340_a_section_of_any_size_up_to_the_limit_reaches_all_members(step):
+def test_alertmanager_1340_published_data_of_any_size_up_to_the_limit_reaches_all_members(step):
     """`step` applies above the size of two packets, where all sections travel in the same way."""
     cluster = checks.established_cluster(3, 1)
     cluster.run(2.0)

@@ -55,7 +55,7 @@ def restarted_with(kinds, seed, *, is_cut_off=False):
     return cluster, shown
 
 
-def test_no_section_is_hidden_while_the_updates_of_a_restart_arrive_in_parts():
+def test_published_data_of_a_restarted_node_stays_visible_while_its_updates_arrive():
     for seed in range(60):
         cluster, shown = restarted_with(OUTLIVING, seed)
         assert not cluster.run_until(lambda shown=shown: shown() != OUTLIVING, 15.0), f"seed {seed}"
@@ -63,13 +63,13 @@ def test_no_section_is_hidden_while_the_updates_of_a_restart_arrive_in_parts():
 
 
 @pytest.mark.parametrize(("is_cut_off", "seconds"), [(False, 15.0), (True, 45.0)])
-def test_sections_that_a_restarted_node_no_longer_publishes_are_dropped(is_cut_off, seconds):
+def test_peers_drop_data_that_a_restarted_node_no_longer_publishes(is_cut_off, seconds):
     for seed in range(10):
         cluster, shown = restarted_with((), seed, is_cut_off=is_cut_off)
         assert cluster.run_until(lambda shown=shown: not shown(), seconds), f"seed {seed}"
 
 
-def test_the_last_node_after_a_leave_is_not_isolated():
+def test_last_node_is_not_marked_isolated_after_its_only_peer_leaves_gracefully():
     cluster = Cluster(2, Settings.lan(), seed=1)
     cluster.start(within=1.0)
     cluster.run(5.0)
@@ -107,7 +107,7 @@ def test_a_join_that_keeps_failing_is_logged_repeatedly():
 
 
 @pytest.mark.parametrize("first_pings_lost", [False, True])
-def test_a_clone_that_joins_its_lone_original_ends_with_another_id(first_pings_lost):
+def test_cloned_node_that_joins_its_lone_original_becomes_a_second_member(first_pings_lost):
     cluster = Cluster(1, Settings.lan(), seed=0)
     cluster.start()
     cluster.run(20.0)

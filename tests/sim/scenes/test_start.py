@@ -21,7 +21,7 @@ def records(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize("seed", checks.seeds(3, big=10))
-def test_64_nodes_that_start_together_converge_within_three_seconds(seed):
+def test_64_nodes_that_start_together_converge_within_3500_ms(seed):
     cluster = started(64, seed)
     assert cluster.run_until(cluster.is_converged, 3.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
     assert cluster.run_until(lambda: records(cluster) == 64 * 64, 3.5 - cluster.now + 1.0), f"seed {seed}"

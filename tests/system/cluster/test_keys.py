@@ -360,7 +360,7 @@ def test_a_rotation_drops_no_open_socket_whose_finalizer_could_swallow_ctrl_c(se
     assert "unclosed" not in done.stderr
 
 
-def test_single_key_steps_that_would_cut_off_nodes_are_refused(sealed, eventually, shoal, key_file):
+def test_manual_key_use_or_removal_is_refused_if_it_would_cut_off_nodes(sealed, eventually, shoal, key_file):
     one, two = sealed("one", "two")
     assert shoal("keys", "remove", ID[OLD], agent=one).returncode == 5
     assert shoal("keys", "use", ID[NEW], agent=one).returncode == 5

@@ -60,7 +60,7 @@ def test_claim_is_reported_lost_when_its_lease_expires_while_the_agent_hangs(age
         assert "without a renewal" in claim.lost_reason
 
 
-def test_hold_works_as_before_with_an_agent_of_the_last_release(agents):
+def test_hold_works_with_an_old_agent_but_reserve_and_gpu_queries_raise_usage_error(agents):
     old = agents("old", labels=GPU).of_release("1004c0c").start().ready()
     with old.client() as shoal:
         with shoal.hold("a", gpus=1) as claim, shoal.hold("b", gpus=1) as refused:

@@ -106,7 +106,7 @@ def test_64_agents_on_eight_hosts_rejoin_after_a_simultaneous_restart(network, o
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_a_node_that_keeps_running_sees_one_replacement_of_each_other_node(many, watch, eventually, count):
+def test_running_node_sees_one_replaced_event_for_each_restarted_peer(many, watch, eventually, count):
     """The `wan` timings are so slow that no agent is declared dead during its restart."""
     stays, *others = agents = many(count, "wan")
     ids = [agent.node_id for agent in others]

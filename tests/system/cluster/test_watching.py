@@ -54,7 +54,7 @@ def test_a_stopped_watcher_gets_the_current_state_instead_of_all_missed_events(a
     assert grown < 16 << 20, f"a reader that stands still cost {grown} bytes"
 
 
-def test_a_watcher_ends_when_its_agent_stops(agents, watching):
+def test_watch_command_exits_with_69_when_its_agent_stops(agents, watching):
     one = agents("one").start().ready()
     watcher, printed = watching(one)
     assert one.stop() == 0

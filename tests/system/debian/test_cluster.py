@@ -55,7 +55,7 @@ def states(machine):
     return {row["name"]: row["state"] for row in rows}
 
 
-def test_machines_of_one_image_form_a_cluster_and_survive_a_cut_link(image, network, tmp_path):
+def test_machines_booted_from_the_same_image_form_a_cluster_and_rejoin_after_a_cut_link(image, network, tmp_path):
     with contextlib.ExitStack() as running:
         machines = [
             running.enter_context(

@@ -99,7 +99,7 @@ def check_new_node(alpha, beta, gamma):
     assert gamma.typed(join).endswith("joined, 3 nodes\n")
 
 
-def test_another_machine_reaches_only_ssh_and_https(machines):
+def test_documented_firewall_lets_an_outside_machine_reach_only_ssh_and_https(machines):
     alpha, beta, gamma = machines
     for node in (alpha, beta):
         node.typed("shoal wait --members 2", "loginctl enable-linger ann")

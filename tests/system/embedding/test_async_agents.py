@@ -91,7 +91,7 @@ async def test_cancelling_a_hung_agent_start_leaves_no_process_or_directory(loop
 
 
 @in_both_loops
-async def test_the_check_of_a_frozen_service_can_be_cancelled_and_starts_no_agent(loop, agents, monkeypatch):
+async def test_open_local_agent_can_be_cancelled_while_the_system_agent_is_frozen(loop, agents, monkeypatch):
     service = agents("service").start().ready()
     service.send(signal.SIGSTOP)
     started = []

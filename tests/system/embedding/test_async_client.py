@@ -142,7 +142,7 @@ async def test_a_reservation_that_is_cancelled_at_any_moment_leaves_no_claim(loo
 
 
 @in_both_loops
-async def test_a_reservation_that_reads_a_slow_model_can_be_cancelled(loop, directory, monkeypatch):
+async def test_reserve_can_be_cancelled_while_it_reads_a_slow_model_file(loop, directory, monkeypatch):
     reading = threading.Event()
     cancelled = threading.Event()
 

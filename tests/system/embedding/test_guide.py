@@ -102,7 +102,7 @@ def test_the_actor_is_placed_by_hardware_and_keeps_its_state_over_failovers(run,
 
 
 @pytest.mark.needs("cc")
-def test_an_actor_waits_for_the_gpu_of_another_agent_and_keeps_it_while_it_stops(
+def test_actor_waits_for_another_agents_gpu_and_keeps_its_claim_until_it_has_stopped(
     run, agents, directory, monkeypatch, tmp_path, eventually
 ):
     driver = FakeDriver(directory / "driver", *(gpu(f"GPU-{uuid.uuid4()}") for _ in range(2)))
@@ -169,7 +169,7 @@ def with_small_actors(workers=4, version='"1"'):
 
 
 @pytest.mark.big
-def test_small_actors_lose_no_write_and_no_worker_while_the_workers_change(agents, joined, beside, tmp_path):
+def test_keyed_actors_lose_no_acknowledged_write_during_scaling_and_a_rolling_update(agents, joined, beside, tmp_path):
     box = agents("box", labels=GPUS, gossip={"profile": "wan"}).start().ready()
     desk = agents("desk", gossip={"seeds": [box.address], "profile": "wan"}).start()
     joined([box, desk])

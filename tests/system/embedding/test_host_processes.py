@@ -83,7 +83,7 @@ trio.run(main)
 """
 
 
-def test_a_forked_child_keeps_neither_port_nor_lock_nor_socket(host, tmp_path):
+def test_forked_child_does_not_keep_the_agents_port_state_lock_or_api_socket_open(host, tmp_path):
     process = host(FORKING)
     lines = sorted(process.stdout.readline().split() for _ in range(2))
     address = next(words for words in lines if words[0] == "127.0.0.1")

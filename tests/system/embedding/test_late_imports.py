@@ -66,7 +66,7 @@ with AgentThread(Config.of({"api": "none", "gossip": {"bind": "127.0.0.1:0"}, "d
 """
 
 
-def test_an_embedded_agent_answers_without_a_free_descriptor():
+def test_embedded_agent_answers_queries_when_no_file_descriptor_is_free():
     run(EXHAUSTED)
 
 

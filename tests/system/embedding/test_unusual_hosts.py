@@ -214,7 +214,7 @@ def test_client_closes_no_unrelated_file_in_a_child_that_closed_all_descriptors(
     assert run(body) == "True\nguest\n"
 
 
-def test_an_agent_inside_a_program_warns_once_of_a_slow_driver(directory, monkeypatch):
+def test_embedded_agent_warns_once_about_a_slow_gpu_driver(directory, monkeypatch):
     for name, value in FakeDriver(directory / "driver", gpu(f"GPU-{uuid.uuid4()}")).environment.items():
         monkeypatch.setenv(name, value)
     body = """

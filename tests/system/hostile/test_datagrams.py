@@ -211,7 +211,7 @@ def test_repeated_or_damaged_requests_do_not_make_a_dead_node_alive(pair, eventu
     assert "Traceback" not in one.output()
 
 
-def test_many_large_frames_at_once_need_limited_memory(pair, eventually):
+def test_agent_memory_stays_bounded_when_many_connections_send_large_frames_at_once(pair, eventually):
     """Each connection sends less than the limit of one frame. Without a common limit, all would take over 60 MiB."""
     one, _ = pair
     to = place(one)

@@ -13,7 +13,7 @@ ODD = ["a b", "", "'", '"', "$(touch pwned)", "`touch pwned`", "-o", "json", "--
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], os.getcwd(), dict(os.environ), sys.stdin.read()]))"
 
 
-def test_arguments_directory_variables_and_input_arrive_unchanged(lab, node):
+def test_exec_passes_arguments_working_directory_environment_and_stdin_to_the_command(lab, node):
     directory = lab.directory / f"-{node} 'a' \"b\" $(touch pwned)"
     directory.mkdir()
     variables = {"MINE": "a 'b'\n$c", "HIP_VISIBLE_DEVICES": "7", "SHOAL_RANK": "3"}
@@ -64,7 +64,7 @@ def test_exec_fails_when_its_stdout_is_on_a_full_disk(lab):
     assert (code, err) == (1, b"shoal: cannot write the command's output: No space left on device\n")
 
 
-def test_signals_reach_the_command_once_also_behind_unread_input(lab, node):
+def test_signals_reach_the_command_once_even_while_its_stdin_is_backed_up(lab, node):
     script = "trap 'echo usr1' USR1; trap 'echo int' INT; trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done"
     with open("/dev/zero", "rb") as endless:  # noqa: PTH123
         process = lab.start("--on", node, "sh", "-c", script, stdin=endless)
@@ -238,7 +238,7 @@ def test_exec_warns_when_the_virtual_environment_is_missing_on_the_node(lab):
 
 
 @pytest.mark.parametrize("words", ["--wait true", "--wait 2 hours", "--wait 0:02", "--memory 512 MB", "away --gpus 1"])
-def test_a_stray_word_among_the_options_is_refused_and_not_run(lab, words):
+def test_exec_refuses_a_stray_word_among_its_options_and_runs_nothing(lab, words):
     assert lab.run(*words.split(), "--", "echo", "ran")[:2] == (2, b"")
 
 
@@ -282,7 +282,7 @@ def test_exec_warns_when_deepspeed_would_make_each_copy_train_independently(lab)
     assert (code, errors.count(b"each copy trains alone")) == (0, 1)
 
 
-def test_exec_forks_when_warnings_are_errors_and_the_job_keeps_the_variable(lab, tmp_path):
+def test_exec_works_with_pythonwarnings_set_to_error_and_passes_the_variable_to_the_job(lab, tmp_path):
     # Only Python 3.15 and later would raise this warning themselves.
     (tmp_path / "sitecustomize.py").write_text(
         "import os, warnings\n"

@@ -67,7 +67,7 @@ def test_the_demo_runs_with_a_long_host_name_and_the_usual_tmpdir(clean_environm
         pytest.param('env -i setsid sh -c "$0" & wait', id="without variables"),
     ],
 )
-def test_a_cancel_frees_the_gpu_when_a_trainer_in_another_session_has_saved(mac, eventually, launcher):
+def test_cancel_releases_the_gpu_only_after_a_trainer_in_another_session_has_saved(mac, eventually, launcher):
     launcher = f"grep -q psutil /proc/$PPID/maps || exit; {launcher}"  # the keeper must see a Mac too
     mac.run("--on", "home", "--gpus", "1", "--grace", "1h", "--", "sh", "-c", launcher, TRAINER, command="submit")
     eventually((mac.directory / "training").exists, "the trainer")
@@ -76,7 +76,7 @@ def test_a_cancel_frees_the_gpu_when_a_trainer_in_another_session_has_saved(mac,
     assert (mac.directory / "saved").exists()
 
 
-def test_a_job_does_not_outlive_its_killed_keeper(mac, eventually):
+def test_all_job_processes_die_when_the_jobs_keeper_process_is_killed(mac, eventually):
     family = mac.family("--on", "home", stubborn=True)
     family.keeper.kill()
     eventually(lambda: family.alive() == [], "the end of all processes")
@@ -89,7 +89,7 @@ def test_job_queue_started_from_inside_a_job_survives_the_exit_of_that_job(mac):
     assert mac.run("--job", "1", command="wait")[0] == 0
 
 
-def test_a_drain_lasts_while_a_connection_is_open(mac, eventually):
+def test_cancelled_worker_keeps_running_until_its_open_connection_closes(mac, eventually):
     def handles():
         return [each["handle"] for each in mac.home.call("workers")["workers"] if each["state"] == "ready"]
 

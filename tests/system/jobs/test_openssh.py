@@ -123,7 +123,7 @@ def test_exec_error_names_a_working_directory_that_is_missing_on_the_remote_node
     assert err.startswith(b"shoal: the working directory /run/netns is missing on away\n")
 
 
-def test_a_node_with_a_closed_port_is_skipped(lab):
+def test_exec_skips_a_node_whose_ssh_port_is_closed(lab):
     variables = {"SHOAL_SSH": lab.variables["SHOAL_SSH"] + " -p 9"}
     words = ("--gpus", "1", "--copies", "2", "--strategy", "spread", "sh", "-c", "echo $SHOAL_NODE")
     code, out, err = lab.run(*words, variables=variables)

@@ -97,7 +97,7 @@ def test_queue_started_via_pythonpath_keeps_running_jobs_after_its_venv_is_delet
 
 
 @pytest.mark.parametrize("node", ["home", "away"])
-def test_a_pythonhome_that_the_command_line_ignores_reaches_only_the_job(run, node):
+def test_pythonhome_ignored_by_an_isolated_submit_command_is_still_passed_to_the_job(run, node):
     job = run("submit", "--on", node, "--", "printenv", "PYTHONHOME", flag="-I", PYTHONHOME="/opt/another-python")
     run("wait", "--job", job)
     assert run("logs", job) == "/opt/another-python"

@@ -102,7 +102,7 @@ def test_a_forked_trainer_saves_whether_its_parent_waits_or_computes(lab, parent
     assert cancelled_when_up(lab, sys.executable, "-Sc", program + parent, grace=grace) == b"saved\n"
 
 
-def test_a_writer_without_a_handler_finishes_the_checkpoint_for_which_its_trainer_waits(lab):
+def test_forked_checkpoint_writer_without_a_sigterm_handler_finishes_while_its_parent_waits(lab):
     program = (
         "import os, signal, time\n"
         "signal.signal(signal.SIGTERM, lambda *_: os.write(order, b'.'))\n"
@@ -151,7 +151,7 @@ def test_remote_job_ignores_sighup_unless_sighup_is_its_warning_signal(submit):
     assert [job.wait(45) for job in jobs] == [True, False]
 
 
-def test_a_script_on_its_own_node_can_trap_a_hangup_outside_a_login(submit):
+def test_local_job_can_trap_sighup_unless_it_runs_in_a_login_session(submit):
     job = submit("trap 'echo trapped' HUP; kill -HUP $$")
     assert (job.wait(45), job.log()) == (True, "" if is_in_login_scope() else "trapped\n")
 

@@ -103,7 +103,7 @@ def test_cancelled_pixi_job_saves_its_checkpoint_and_starts_no_further_task(star
     assert (noted(), trainers(), noted("tasks"), job.returncode) == (["SIGTERM", "saved"], [], [], code)
 
 
-def test_a_trap_that_waits_for_pixi_finds_the_checkpoint(start, cancel):
+def test_shell_trap_that_waits_for_pixi_run_finds_the_saved_checkpoint(start, cancel):
     errors_of(cancel(start("""sh -c 'trap "trap - TERM; wait; cp notes copy" TERM; pixi run train & wait'""")))
     assert noted("copy") == ["SIGTERM", "saved"]
 
@@ -148,7 +148,7 @@ def test_releasing_the_claim_kills_a_hung_job_before_its_grace_period_expires(st
 
 
 @pytest.mark.usefixtures("daemon")
-def test_a_container_gets_one_sigterm_and_its_grace(start, cancel):
+def test_cancelled_container_gets_one_sigterm_and_time_to_save(start, cancel):
     assert "warning" not in errors_of(cancel(start("docker run image train")))
     assert (noted(), trainers()) == (["SIGTERM", "saved"], [])
 
@@ -158,7 +158,7 @@ def test_a_container_gets_one_sigterm_and_its_grace(start, cancel):
     "line",
     ["docker run image train hangs", "sh -c 'docker run --init image train hangs; :'", "podman run image train hangs"],
 )
-def test_a_hung_container_is_removed_after_the_grace_and_a_detached_one_stays(start, cancel, line):
+def test_hung_container_is_removed_after_the_grace_period_while_a_detached_container_stays(start, cancel, line):
     errors_of(start("docker run -d image train"))
     (service,) = trainers()
     assert "warning" not in errors_of(cancel(start(line, grace="1s")))
@@ -173,7 +173,7 @@ def test_a_container_whose_client_has_died_is_stopped_like_a_leftover_process(st
     assert (noted(), trainers()) == (["SIGTERM", "saved"], [])
 
 
-def test_with_a_hung_daemon_the_job_ends_with_a_warning(start, cancel, daemon):
+def test_cancelled_job_exits_with_a_warning_when_the_docker_daemon_hangs(start, cancel, daemon):
     job = start("docker run image train", grace="1s")
     daemon.send_signal(signal.SIGSTOP)
     assert "container may still run on home" in errors_of(cancel(job))

@@ -200,7 +200,7 @@ def test_a_job_on_another_node_has_the_callers_umask_limits_and_threads(lab):
     assert process.communicate(timeout=45)[0] == b"0007\n777\n1 1\n"
 
 
-def test_python_submits_waits_reads_and_cancels(shoal, lab):
+def test_python_api_can_submit_await_and_cancel_jobs_and_read_their_logs(shoal, lab):
     program = "import os, sys; print(sys.argv[1], os.environ['LR'])"
     job = submit(
         [sys.executable, "-Sc", program, "{}"], array=range(4), gpus=1, time="2h", env={**os.environ, "LR": "3"}
@@ -219,7 +219,7 @@ def test_python_submits_waits_reads_and_cancels(shoal, lab):
     assert {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in private} == {0}
 
 
-def test_a_damaged_store_is_reported_and_kept(shoal, lab, monkeypatch, tmp_path):
+def test_corrupt_job_database_is_set_aside_with_a_warning(shoal, lab, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     own = tmp_path / "shoal/jobs" / lab.home.call("hello")["node_id"]
     own.mkdir(parents=True)
@@ -241,7 +241,7 @@ def test_stopped_leftover_processes_are_reported_in_the_task_reason_but_not_in_t
     assert [shoal(f"logs {job}_{task}")[1].count(LEFTOVER_PROCESSES_WARNING) for task in range(3)] == [0, 0, 0]
 
 
-def test_exec_warns_once_about_what_a_script_left_behind(lab, node):
+def test_exec_warns_once_about_background_processes_left_by_a_script(lab, node):
     code, _, err = lab.run("--on", node, "--", "sh", "-c", "sleep 300 &")
     assert (code, err.decode()) == (0, f"shoal: warning: {LEFTOVER_PROCESSES_WARNING}\n")
 

@@ -281,7 +281,7 @@ def test_invalid_supervise_command_line_is_refused_before_anything_starts(client
         ({"require": "ram_mb>"}, BadRequirement, None),
     ],
 )
-def test_wrong_arguments_are_refused_before_anything_starts(client, wrong, error, words):
+def test_python_supervise_raises_on_an_invalid_gpu_count_or_requirement(client, wrong, error, words):
     with pytest.raises(error, match=words), supervise(**{"name": "web", "count": 1, "start": dict} | wrong):
         pass
 

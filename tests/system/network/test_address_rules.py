@@ -25,7 +25,7 @@ def rules(**gossip):
     return {"gossip": {"allow_plaintext": True, "profile": "local", **gossip}}
 
 
-def test_machines_with_a_bridge_and_two_networks_meet_by_one_configuration(network, on_host, eventually):
+def test_machines_with_several_interfaces_form_a_cluster_by_binding_to_the_same_cidr(network, on_host, eventually):
     """Docker's bridge is the first interface and has the same address on all machines, so gossip must not use it."""
     agents = [on_host(name) for name in ("one", "two")]
     for agent in agents:

@@ -23,7 +23,7 @@ def has_large_record(agent, name):
 
 
 @pytest.mark.parametrize("older", ["near", "far"])
-def test_records_cross_a_tunnel_that_silently_drops_packets_above_1280_bytes(network, on_host, eventually, older):
+def test_node_labels_cross_a_tunnel_that_silently_drops_packets_above_1280_bytes(network, on_host, eventually, older):
     """The node of the older release does not limit its segments by itself."""
     for host in (network.host("near"), network.host("far")):
         # Otherwise the switch would see many segments as one large packet.
@@ -37,7 +37,7 @@ def test_records_cross_a_tunnel_that_silently_drops_packets_above_1280_bytes(net
     assert network.dropped == 0
 
 
-def test_the_doctor_reports_blocked_tcp_and_the_record_that_cannot_be_pulled(spread_out, network):
+def test_doctor_reports_blocked_tcp_and_the_peer_whose_labels_cannot_be_fetched(spread_out, network):
     one, two = spread_out("one", "two")
     network.drop_where("meta l4proto tcp counter drop")
     two.call("labels_set", {"labels": LARGE})

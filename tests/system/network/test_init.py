@@ -118,7 +118,7 @@ def test_init_on_each_machine_forms_a_cluster_even_after_a_key_rotation(machine)
     assert gamma.typed(pipe, gpu_box=beta).endswith("joined, 3 nodes\n")
 
 
-def test_a_user_without_root_gets_a_node_that_the_other_commands_find(machine, user):
+def test_init_without_root_starts_a_node_that_the_users_other_commands_find(machine, user):
     alpha = machine("alpha")
     assert alpha.shoal("init", user=user).endswith("started, 1 node\n")
     assert not alpha.path("/etc/shoal").exists()
@@ -322,7 +322,7 @@ def test_a_forced_join_over_a_vpn_binds_to_the_vpn_unless_the_user_has_configure
     assert "bind" not in beta.path("/run/mine/conf.d/cluster.toml").read_text()
 
 
-def test_a_service_that_is_installed_later_can_read_the_key(machine):
+def test_system_install_after_init_makes_the_gossip_key_readable_by_the_service_user(machine):
     alpha = machine("alpha")
     alpha.run("sh", "-ec", "mount -t tmpfs none /usr/local/share; id shoal || useradd --system --no-log-init shoal")
     alpha.shoal("init", "--no-start")

@@ -25,7 +25,7 @@ def lan(spread_out):
     return spread_out(*NAMES, gossip={"profile": "lan"})
 
 
-def test_a_killed_agent_is_dead_after_the_short_suspicion(lan, watch, eventually):
+def test_killed_agent_whose_port_is_closed_is_declared_dead_after_a_shortened_timeout(lan, watch, eventually):
     *others, victim = lan
     node_id = victim.node_id
     watching = [watch(agent) for agent in others]
@@ -81,7 +81,7 @@ def test_two_nodes_whose_filters_reject_each_other_both_stay_alive(lan, network,
     assert all(network.rejected(network.hosts[name]) > 0 for name in ("one", "two"))
 
 
-def test_a_disconnected_node_is_dead_only_after_the_normal_suspicion(lan, network, watch, eventually):
+def test_unplugged_node_is_declared_dead_only_after_the_full_suspicion_timeout(lan, network, watch, eventually):
     *others, victim = lan
     node_id = victim.node_id
     watching = [watch(agent) for agent in others]

@@ -26,7 +26,7 @@ def remembered(agent):
     return len(json.loads(peers.read_text())["value"]) if peers.exists() else 0
 
 
-def test_every_member_reports_a_restart_at_another_address_as_one_replacement(
+def test_restart_at_another_address_causes_only_one_replaced_event_on_every_member(
     spread_out, network, watch, throughout, eventually
 ):
     """Uses the `wan` profile, because a restart may take seconds on a busy machine."""
@@ -63,7 +63,7 @@ def test_every_member_reports_a_restart_at_another_address_as_one_replacement(
         assert [kind for kind in seen.kinds(node_id) if kind not in ACCOMPANYING] == ["replaced"]
 
 
-def test_a_machine_that_gets_another_address_keeps_its_generation(spread_out, network, watch, throughout, eventually):
+def test_agent_announces_a_changed_address_without_restarting(spread_out, network, watch, throughout, eventually):
     """As after a new DHCP lease: the agent is bound to every address, and announces the new one without a restart."""
     agents = *others, mover = spread_out("one", "two", "three", "mover", gossip={"profile": "lan"})
     mover.kill()

@@ -57,7 +57,7 @@ def test_demo_runs_with_the_minimum_dependency_versions(python):
     assert "All agents are stopped" in python("-m", "shoal.agent.cli", "demo")
 
 
-def test_a_cancelled_hold_releases_its_claim(python):
+def test_cancelled_hold_releases_its_claim_with_the_minimum_dependency_versions(python):
     test = "tests/integration/embedding/test_claims.py::test_a_held_claim_is_given_back_when_the_block_is_cancelled"
     assert " passed" in python("-m", "pytest", "-q", "-p", "no:cacheprovider", test)
 
