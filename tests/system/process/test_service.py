@@ -24,7 +24,7 @@ def manager(directory):
 
 
 @pytest.mark.parametrize("unit", SERVICES, ids=lambda unit: unit.name)
-def test_a_unit_file_is_accepted(unit):
+def test_each_unit_file_passes_systemd_analyze_verify_without_warnings(unit):
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
         pytest.skip("systemd-analyze is not installed (Debian: apt install systemd)")
@@ -50,7 +50,7 @@ def test_the_unit_has_a_good_security_score(unit):
     assert float(level.group(1)) <= 2.0
 
 
-def test_the_unit_keeps_state_and_socket_where_systemd_makes_the_directories():
+def test_unit_file_uses_the_systemd_state_and_runtime_directories():
     lines = UNIT.read_text().splitlines()
     assert "StateDirectory=shoal" in lines
     assert "RuntimeDirectory=shoal" in lines

@@ -70,7 +70,9 @@ def example(language):
 
 
 @pytest.mark.parametrize("names", [("desk", "one", "two"), ("one", "two")], ids=["by gossip", "isolated"])
-def test_a_power_off_fails_no_request(names, serving, power_off, start, no_request_fails, eventually):
+def test_proxy_fails_no_request_when_the_machine_of_a_worker_loses_power(
+    names, serving, power_off, start, no_request_fails, eventually
+):
     desk, *_ = serving(*names)
     proxy = start(desk, "shoal", "proxy", "chat")
     eventually(lambda: "2 ready" in proxy.said())
@@ -81,7 +83,7 @@ def test_a_power_off_fails_no_request(names, serving, power_off, start, no_reque
 
 
 @pytest.mark.parametrize("end", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)])
-def test_a_restart_of_all_agents_fails_no_request(end, serving, start, no_request_fails, eventually):
+def test_proxy_fails_no_request_while_all_agents_restart(end, serving, start, no_request_fails, eventually):
     desk, *_ = agents = serving("desk", "one", "two")
     proxy = start(desk, "shoal", "proxy", "chat")
     eventually(lambda: "2 ready" in proxy.said())
@@ -160,7 +162,7 @@ def test_proxy_rejects_a_probe_for_local_engines_without_forwarding_or_queueing(
 
 @pytest.mark.long
 @pytest.mark.needs("haproxy", "jq", "openssl")
-def test_the_recipe_for_haproxy_survives_a_power_off(
+def test_documented_haproxy_setup_fails_no_request_when_a_worker_loses_power(
     serving, power_off, start, no_request_fails, directory, eventually
 ):
     desk, *_ = serving("desk", "one", "two")

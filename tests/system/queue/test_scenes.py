@@ -68,7 +68,7 @@ def test_a_job_is_seen_and_cancelled_from_another_node(site):
     assert not site.gamma.processes("sleep")
 
 
-def test_a_second_user_reaches_neither_the_queue_nor_its_files(site):
+def test_another_user_cannot_access_the_job_queue_or_job_logs_of_a_user(site):
     job = start(site, "a", "--on beta")
     (task,), (claim,) = site.alpha.tasks(job), site.claims()
     assert site.home().stat().st_mode & 0o005 == 0o005
@@ -234,7 +234,7 @@ def test_job_on_a_silent_node_is_shown_as_unknown_and_keeps_running_unless_cance
 
 
 @pytest.mark.big
-def test_the_job_of_a_forgotten_node_is_lost(own_site):
+def test_job_on_a_forgotten_node_is_marked_lost(own_site):
     site = own_site
     job = start(site, "a", "--on beta")
     site.beta.switch_off()

@@ -275,7 +275,7 @@ def test_mount_of_a_service_stays_at_shutdown_only_if_the_target_is_ordered_afte
     assert disk.notes() == {"job": SAVED}
 
 
-def test_a_missing_disk_and_a_waiting_vpn_delay_neither_the_start_nor_the_save(disk):
+def test_pending_mount_and_vpn_units_block_neither_agent_startup_nor_a_job_saving_at_shutdown(disk):
     waiting = ("wg-quick@wg0.service", "tailscaled.service", "autofs.service", "docker.service")
     with disk.booted() as alpha:
         for unit in waiting:
@@ -293,7 +293,7 @@ def test_a_missing_disk_and_a_waiting_vpn_delay_neither_the_start_nor_the_save(d
 
 
 @pytest.mark.parametrize("unit", [TARGET, "shoal-shutdown.service"])
-def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk, unit):
+def test_job_inside_a_system_service_saves_at_shutdown_if_shoal_is_ordered_after_that_service(disk, unit):
     with disk.booted() as alpha:
         edit_unit(alpha, unit, "[Unit]\nAfter=hub.service\n")
         script = f"cd; {SUBMIT} -- ./train job; sleep infinity"

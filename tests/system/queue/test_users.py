@@ -48,7 +48,7 @@ def test_job_array_continues_after_the_home_directory_fails_and_is_remounted(sit
         site.alpha.run(f"umount --lazy {state}", "root")
 
 
-def test_a_queue_runs_in_a_home_on_sshfs(site):
+def test_jobs_complete_when_the_queue_state_directory_is_on_sshfs(site):
     if not shutil.which("sshfs"):
         pytest.skip("needs sshfs")
     state = site.home() / ".local"

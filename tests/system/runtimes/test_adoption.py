@@ -97,7 +97,7 @@ def test_exit_of_an_actor_does_not_stop_its_successor_with_the_same_claim_id(age
 
 
 @pytest.mark.big
-def test_an_actor_is_ended_before_its_time_limit(agents, python):
+def test_actor_gets_sigterm_and_then_sigkill_while_its_time_limited_claim_is_still_held(agents, python):
     actor = python(ACTOR, on=agents("one").start().ready())
     assert actor.wait(120) == -signal.SIGKILL
     assert actor.stdout.read() == "1\n", "at SIGTERM, the claim must still keep other work away"

@@ -47,7 +47,7 @@ def box(agents, directory):
 
 
 @pytest.mark.needs("go")
-def test_the_client_in_go_finds_reserves_renews_releases_and_lists(box, directory):
+def test_generated_go_client_can_find_nodes_and_reserve_renew_and_release_claims(box, directory):
     run(FOR_GO, directory)
     (main := directory / "shoal-go/main").mkdir()
     shutil.copy(Path(__file__).with_name("generated_client.go"), main)
@@ -67,7 +67,7 @@ def is_part(part, whole):
 
 @pytest.mark.needs("cargo", "cc")
 @pytest.mark.skipif(not CRATES.is_dir(), reason="needs the crates of deploy/heavy")
-def test_the_models_in_rust_decode_real_answers(box, directory):
+def test_generated_rust_types_decode_real_agent_responses(box, directory):
     def post(call, **arguments):
         curl = f"curl -sf --unix-socket box.http.sock http://localhost/v1/{call} -d '{json.dumps(arguments)}'"
         return run(curl, directory).splitlines()

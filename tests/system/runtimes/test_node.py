@@ -146,7 +146,7 @@ def test_an_actor_keeps_its_gpu_through_restarts_of_the_agent_and_while_it_stops
     assert runtime.poll() is None, "the closed stream has freed the GPU, and not the end of the process"
 
 
-def test_in_a_long_outage_an_actor_is_stopped_before_its_lease_ends(box, actor, eventually):
+def test_actor_is_stopped_before_its_lease_expires_when_the_agent_stays_down(box, actor, eventually):
     runtime = actor("one", ttl=8)
     ends = time.monotonic() + claims(box)[0]["expires_s"]
     box.kill()

@@ -84,7 +84,7 @@ async def test_many_requests_of_one_user_do_not_starve_another_user(nursery):
     assert done.index(ANOTHER) < 5
 
 
-async def test_a_queue_drains_by_a_whole_slice_of_work_in_each_turn_of_the_loop(nursery, mock_clock):
+async def test_queued_work_runs_one_full_time_slice_per_event_loop_iteration(nursery, mock_clock):
     turns, done, counts = FairScheduler(), [], []
     nursery.start_soon(turns.run)
 

@@ -46,6 +46,6 @@ def test_failed_cancellation_is_reported_and_does_not_stop_the_remaining_cancell
     assert ("a is silent" in errors, "c did not answer" in errors, "ended" in errors) == (True, True, False)
 
 
-def test_only_an_administrator_may_name_another_user():
+def test_only_an_administrator_may_cancel_all_work_of_another_user():
     with pytest.raises(NoPermission):
         cancel_all_work_of_user(agent_with([("bob", "train", "a")], level="write"), "bob")

@@ -116,7 +116,7 @@ def test_only_shell_safe_names_from_the_agent_are_offered_as_completions(cluster
         ("release k", {"claims": [{"claim_id": "k1"}, {"claim_id": "k2"}, {"claim_id": "k;id"}]}),
     ],
 )
-def test_ids_of_keys_and_claims_come_from_their_lists(monkeypatch, line, answer):
+def test_key_ids_and_claim_ids_are_completed_from_the_agent(monkeypatch, line, answer):
     monkeypatch.setattr("shoal.agent.client.client.Client.call", lambda *_: answer)
     assert words(line) == ["k1", "k2"]
 

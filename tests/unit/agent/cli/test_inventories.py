@@ -6,7 +6,7 @@ def row(name, number, **labels):
     return {"name": name, "node_id": f"{number:032x}", "addr": f"[fd00::{number}]:7931", "labels": labels}
 
 
-def test_names_that_a_tool_would_misread_are_replaced():
+def test_duplicate_empty_or_option_like_node_names_are_replaced_in_inventories():
     rows = [row("twin", 1), row("twin", 2), row("-oProxyCommand=x", 3), row("", 4), row("a", 5, cpu_usable_milli=2500)]
     expected = [*(f"fd00::{number} slots=1" for number in range(1, 5)), "a slots=2"]
     assert [*format_mpi_hostfile(rows, None, by_address=False)] == expected
@@ -14,7 +14,7 @@ def test_names_that_a_tool_would_misread_are_replaced():
     assert [*hosts] == [*(f"node-{number:032x}" for number in range(1, 5)), "a"]
 
 
-def test_labels_keep_their_type_and_text():
+def test_ansible_inventory_preserves_label_types_and_special_characters():
     labels = {"rack.row": 1, "rack_row": 2, "node_id": "x", "a": "7", "b": '\U0001f41f\x85"\\', "c": True}
     variables = yaml.safe_load("\n".join(format_ansible_inventory([row("no", 1, **labels)])))["all"]["hosts"]["no"]
     assert variables == {
@@ -39,7 +39,7 @@ def test_node_names_that_mpi_or_ansible_would_misread_are_replaced():
     ]
 
 
-def test_a_template_with_other_delimiters_is_marked_as_text():
+def test_jinja_template_with_custom_delimiters_in_a_label_is_marked_unsafe_for_ansible():
     template = "#jinja2:variable_start_string:'[[',variable_end_string:']]'\n[[ 6*7 ]]"
     assert any(
         line.startswith('      shoal_room: !unsafe "#jinja2')

@@ -41,13 +41,13 @@ def test_repeated_flag_warning_names_the_overridden_value(flag, capsys, tmp_path
 
 
 @pytest.mark.parametrize(("flag", "is_one_a_node"), [("--nodes", True), ("-N", True), ("--ntasks", False)])
-def test_the_hint_for_several_nodes_keeps_the_copies_apart(flag, is_one_a_node, capsys):
+def test_exec_with_the_nodes_flag_suggests_copies_with_strict_spread(flag, is_one_a_node, capsys):
     with pytest.raises(SystemExit):
         main(["exec", flag, "2", "--", "true"])
     assert ("--copies N --strategy strict_spread" in capsys.readouterr().err) == is_one_a_node
 
 
-def test_the_hint_for_several_nodes_keeps_the_workers_apart(capsys):
+def test_supervise_with_the_nodes_flag_suggests_count_with_anti_affinity(capsys):
     with pytest.raises(SystemExit):
         main(["supervise", "web", "--nodes", "2", "--", "true"])
     assert "--count N --anti-affinity node.name" in capsys.readouterr().err

@@ -27,7 +27,7 @@ def test_task_text_is_rewritten_as_a_requirement_only_for_an_older_agent():
     assert protocol.adapt_arguments_to_agent(literal, {"version": "0.14.0"}) == literal
 
 
-def test_the_warning_names_only_the_amounts_that_are_replaced():
+def test_override_warning_names_only_the_task_resources_that_keywords_replace():
     task = Task(demand=Demand(cpus_milli=2000, gpu_milli=8000), memory_request_mb=4096)
     assert "task's gpus=8, because" in warnings_for_overridden_amounts(task, {"cpus": 2})[0]
     assert "memory_request_mb=4096" in warnings_for_overridden_amounts(task, {"memory": "1GiB"}, is_reservation=True)[0]
@@ -38,6 +38,6 @@ def test_the_warning_names_only_the_amounts_that_are_replaced():
     )
 
 
-def test_the_hint_for_a_timeout_names_wait():
+def test_timeout_keyword_is_rejected_with_a_hint_to_use_wait():
     with pytest.raises(TypeError, match="did you mean 'wait'"):
         requests.build_reserve_arguments({"cpus": 1, "timeout": 5})

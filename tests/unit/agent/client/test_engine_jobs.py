@@ -72,7 +72,7 @@ def test_non_engine_command_does_not_import_the_engine_command_table():
     assert "engine_commands" not in loaded
 
 
-def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_path, monkeypatch):
+def test_engine_command_is_analysed_with_the_directory_and_environment_of_its_job(tmp_path, monkeypatch):
     monkeypatch.setenv("LLAMA_ARG_CTX_SIZE", "512")
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/model.safetensors").write_bytes(bytes(2 << 20))

@@ -47,7 +47,7 @@ async def test_a_background_task_that_outlasts_the_join_is_cancelled(loop):
 
 
 @in_both_loops
-async def test_a_cancelled_task_waits_under_a_shield(loop):
+async def test_cancelled_task_can_still_sleep_inside_a_shield(loop):
     steps = []
 
     async def clean_up():
@@ -59,7 +59,7 @@ async def test_a_cancelled_task_waits_under_a_shield(loop):
     assert steps == ["waited"]
 
 
-def test_a_clean_up_that_has_outlived_its_loop_ends_without_an_error():
+def test_shielded_cleanup_that_outlives_its_event_loop_closes_without_an_error():
     async def clean_up():
         with running_loop().shield():
             await asyncio.sleep(0)

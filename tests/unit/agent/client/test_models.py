@@ -124,7 +124,7 @@ def test_per_layer_kv_head_counts_are_averaged(tmp_path):
     assert model_task(write(tmp_path / "m.gguf", header(kv_heads=[0, 8, 0, 8])))["model"]["kv_heads"] == 4
 
 
-def test_a_split_model_counts_all_parts_and_needs_them(tmp_path):
+def test_split_gguf_model_sums_all_parts_and_is_rejected_if_a_part_is_missing(tmp_path):
     parts = [write(tmp_path / f"m-0000{part}-of-00002.gguf", header(), GIB) for part in (1, 2)]
     model = model_task(parts[1])["model"]
     assert (model["name"], model["weights_mb"], model["parameters"]) == ("m", 2048, 8 * 10**9)
@@ -146,7 +146,7 @@ def test_a_split_model_counts_all_parts_and_needs_them(tmp_path):
     ],
     ids=range(8),
 )
-def test_a_damaged_file_is_refused_with_its_cause(tmp_path, data, cause):
+def test_corrupt_gguf_file_is_rejected_with_the_cause(tmp_path, data, cause):
     assert cause in refusal(write(tmp_path / "m.gguf", data))
 
 
@@ -162,7 +162,7 @@ def test_randomly_corrupted_gguf_header_is_either_parsed_or_raises_bad_argument(
     assert outcomes == {"model", "refused"}
 
 
-def test_a_missing_path_and_a_pipe_are_refused(tmp_path):
+def test_missing_path_empty_folder_or_fifo_is_rejected_as_a_model(tmp_path):
     assert "No such file" in refusal("./llama-70b.gguf")
     assert "neither config.json nor a GGUF file" in refusal(tmp_path)
     os.mkfifo(tmp_path / "pipe")
@@ -193,7 +193,7 @@ def test_parameter_count_is_estimated_from_config_json_alone(tmp_path, changes, 
 
 
 @pytest.mark.parametrize(("text", "cause"), [("{", "not valid JSON"), ("[]", "expected a map"), ("{}", "no size")])
-def test_a_bad_configuration_is_refused(tmp_path, text, cause):
+def test_invalid_or_empty_config_json_is_rejected_with_the_cause(tmp_path, text, cause):
     write(tmp_path / "config.json", text.encode())
     assert cause in refusal(tmp_path)
 
@@ -232,7 +232,7 @@ PIPELINE = {"unet": ["diffusers", "UNet"], "vae": ["diffusers", "VAE"], "safety_
         "ctranslate2", "onnx", "no configuration", "diffusers",
     ),
 )  # fmt: skip
-def test_a_folder_with_weights_has_a_size(tmp_path, files, mb, has_cache):
+def test_model_size_is_computed_from_the_weight_files_in_a_folder(tmp_path, files, mb, has_cache):
     model = model_task(make(tmp_path, files))["model"]
     assert (model["weights_mb"], bool(model["shape"])) == (mb, has_cache)
 
@@ -262,7 +262,7 @@ def test_gguf_file_truncated_in_its_last_tensor_is_rejected(tmp_path):
     assert model_task(write(tmp_path / "m.gguf", header(offset=GIB), 4 * GIB))
 
 
-def test_the_arrays_of_a_header_do_not_fill_the_memory(tmp_path):
+def test_gguf_header_with_many_arrays_is_parsed_in_bounded_memory(tmp_path):
     arrays = (struct.pack("<Q5sIIQ", 5, b"k%04d" % key, 9, 1, 1024) + b"\x90" * 1024 for key in range(1024))
     path = write(tmp_path / "m.gguf", b"GGUF" + struct.pack("<IQQ", 3, 0, 1024) + b"".join(arrays))
     model_task(write(tmp_path / "first.gguf", header()))
@@ -291,7 +291,7 @@ def test_random_config_json_values_are_either_accepted_or_raise_bad_argument(tmp
     assert outcomes == {True, "refused"}
 
 
-def test_a_repository_is_first_looked_up_in_the_cache(cache):
+def test_repository_name_is_resolved_from_the_local_hugging_face_cache(cache):
     home = cache / "models--me--mine"
     make(home, {"refs/main": b"new", "snapshots/old/model.safetensors": 1, "blobs/abc": 3})
     make(home / "snapshots/new", CONFIG).joinpath("model.safetensors").symlink_to("../../blobs/abc")
@@ -309,7 +309,7 @@ def test_partly_cached_model_is_sized_from_its_index_or_passed_on_by_name(cache)
     assert model_task("me/words") == {"model": "me/words"}
 
 
-def test_a_quantisation_chooses_among_the_cached_files(cache):
+def test_quantisation_suffix_selects_the_matching_cached_gguf_file(cache):
     folder = make(cache / "models--me--m-GGUF/snapshots/a", {"Q8_0/README.md": b""})
     for name, gib in (
         ("m-Q4_K_M.gguf", 2),
@@ -380,7 +380,7 @@ def hub(tmp_path, monkeypatch):
         server.shutdown()
 
 
-def test_a_mirror_may_give_the_sizes_only_in_its_tree(hub, cache):
+def test_model_size_is_read_from_a_hub_mirror_that_lists_sizes_only_in_its_file_tree(hub, cache):
     make(hub.root / "me/mirrored", {**CONFIG, "model.safetensors": 30})
     assert model_task("hf:me/mirrored")["model"]["weights_mb"] == 30
 

@@ -31,7 +31,7 @@ def test_single_label_key_string_is_not_split_into_characters():
     assert requests.build_unset_labels_arguments(key for key in ("tier", "rack")) == {"keys": ["tier", "rack"]}
 
 
-def test_labels_that_look_like_a_condition_are_logged_once(caplog):
+def test_labels_argument_that_looks_like_a_filter_logs_one_warning(caplog):
     requests._warn_that_labels_do_not_filter.cache_clear()
     for keys in (["rack"], {"rack": "b"}.keys(), {}, True):
         requests.build_query("members", labels=keys)

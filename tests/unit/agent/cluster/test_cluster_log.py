@@ -158,7 +158,9 @@ def test_a_cordon_that_arrives_with_the_join_is_logged():
         (ChangeKind.REPLACED, 8, ["node.replaced"]),
     ],
 )
-def test_sections_are_logged_once_when_another_notification_sees_them_first(table, first, generation, own_line):
+def test_cordon_and_label_changes_are_logged_once_when_they_arrive_with_another_event(
+    table, first, generation, own_line
+):
     with table.roster.subscriptions.subscribe(vitals=True):  # otherwise new vitals do not rebuild the record
         events = events_of_packet(table, first, sections_of(generation, gpu_count=2), generation=generation)
     assert events == [*own_line, "node.schedule", "node.labels"]
@@ -190,7 +192,7 @@ def test_only_refutations_are_logged_for_the_local_node(table):
     assert [event for _, event in table.show(ChangeKind.REFUTED, HERE)] == ["node.refuted"]
 
 
-def test_unimportant_changes_are_not_logged(table):
+def test_load_metric_and_key_updates_are_not_logged(table):
     assert table.show(ChangeKind.VITALS) == []
     assert table.publish(SectionKind.KEYS, b"whatever") == []
 

@@ -47,7 +47,7 @@ def test_healthy_node_gets_one_ok_finding_per_check():
     assert {(finding.level, finding.todo) for finding in found} == {(OK, "")}
 
 
-def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
+def test_doctor_names_nodes_of_an_older_release_that_slow_down_updates():
     peers = (peer("old", version="0.6.0"), peer("new", version="0.7.0"), peer("unknown", version=None))
     (remark,) = (each for each in run_checks(attrs.evolve(WELL, peers=peers)) if each.check == "updates")
     assert (remark.level, remark.what.endswith("older nodes: old"), "0.7.0" in remark.todo) == (OK, True, True)
@@ -56,7 +56,7 @@ def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
 
 
 @pytest.mark.parametrize("problem", ["no answer within 35 s", "skipped, because an earlier attempt still hangs"])
-def test_a_hung_library_needs_a_restart_of_the_agent(problem):
+def test_doctor_advises_an_agent_restart_when_nvml_hangs(problem):
     facts = attrs.evolve(WELL, detect_warnings=(DetectWarning("nvidia", "NVML", problem),))
     (finding,) = (each for each in run_checks(facts) if each.check == "gpus")
     assert "restart the agent" in finding.todo
@@ -85,7 +85,7 @@ def cpu_remarks(allowed, isolated=(), usable=None, reserved=0):
     return [f"{each.what}: {each.todo}" for each in found]
 
 
-def test_an_affinity_mask_is_named_only_if_it_decides_the_size_of_the_node():
+def test_cpu_affinity_mask_is_reported_only_if_it_limits_the_usable_cpus():
     (remark,) = cpu_remarks([0])
     assert "affinity mask limits this node to 1 of 8 CPUs" in remark
     assert "OMP_PROC_BIND" in remark
@@ -94,7 +94,7 @@ def test_an_affinity_mask_is_named_only_if_it_decides_the_size_of_the_node():
     assert not cpu_remarks([0, 1], isolated=range(2, 8))
 
 
-def test_isolated_cpus_are_named_until_the_advised_reserve_is_set():
+def test_isolated_cpus_are_reported_until_reserve_cpus_covers_them():
     (remark,) = cpu_remarks(range(8), isolated=[2, 3, 4, 7, 9])
     assert "isolated CPUs 2-4,7 " in remark
     assert "reserve.cpus = 4 " in remark
@@ -102,7 +102,7 @@ def test_isolated_cpus_are_named_until_the_advised_reserve_is_set():
     assert not cpu_remarks(range(8), isolated=[2, 3, 4, 7], reserved=4)
 
 
-def test_the_advised_reserve_follows_a_quota_and_leaves_one_cpu():
+def test_advised_reserve_cpus_accounts_for_the_cpu_quota_and_leaves_one_cpu():
     assert not cpu_remarks(range(8), isolated=[6, 7], usable=6)
     assert "reserve.cpus = 0.5 " in cpu_remarks(range(8), isolated=[6, 7], usable=6.5)[0]
     assert "reserve.cpus = 1 " in cpu_remarks([6, 7], isolated=[6, 7])[-1]
@@ -130,7 +130,7 @@ def test_lone_node_is_healthy_unless_seeds_or_history_suggest_other_nodes(sign):
     assert {check for check, _ in wrong(**single | sign)[0]} == {"membership"}
 
 
-def test_without_an_address_no_peer_is_reported_to_have_another_key():
+def test_node_without_a_gossip_address_reports_only_the_missing_address():
     found = wrong(peers=(), listening=("10.0.0.3:7931",), no_address_reason="no interface eth9")
     assert found == ([("membership", PROBLEM)], "no gossip yet: no interface eth9")
 
@@ -322,13 +322,13 @@ def test_check_with_nothing_to_examine_reports_not_tested():
 
 
 @pytest.mark.parametrize(("path", "named"), [("/etc/my keys", "'/etc/my keys'"), ("", "/etc/credstore/gossip.key")])
-def test_an_old_key_file_is_named_with_the_command_that_replaces_it(path, named):
+def test_outdated_key_file_is_reported_with_the_command_that_replaces_it(path, named):
     facts = attrs.evolve(WELL, ring=ring(), file_keys=("3" * 8,), key_file=path)
     (todo,) = (finding.todo for finding in run_checks(facts) if finding.level != OK)
     assert f"sudo cp FILE {named} " in todo
 
 
-def test_two_nodes_with_one_address_are_named_instead_of_a_firewall():
+def test_duplicate_node_address_is_reported_instead_of_a_firewall_problem():
     peers = (peer("a"), peer("yak", udp=False, udp_broken=True), peer("gnu"))
     shared = {"10.0.0.3:7931": ("elk", "gnu", "yak")}
     assert wrong(peers=peers, dead=(("elk", 5.0),), shared_addresses=shared) == (

@@ -108,7 +108,7 @@ async def test_a_node_without_peers_keeps_its_stored_addresses(state, run):
 
 
 @pytest.mark.parametrize(("has_key", "awaited"), [(True, ([N3.node_id], (MISSED,))), (False, ([], ()))])
-async def test_a_member_that_did_not_answer_yet_is_stored_only_with_a_key(state, has_key, awaited):
+async def test_unverified_member_is_stored_only_if_gossip_is_encrypted(state, has_key, awaited):
     Run(state, N3, has_key=has_key).save()
     assert Run(state).awaited() == awaited
 
@@ -207,7 +207,7 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
     assert (state.write_counts.total(), len(load_peer_addresses(state))) == (1, 9)
 
 
-async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery, autojump_clock):
+async def test_slow_background_save_does_not_overwrite_a_newer_peer_list(state, run, disk, nursery, autojump_clock):
     disk.gate = trio.Event()
     run.meet(("10.0.0.2", 7931))
     nursery.start_soon(run.memory.run)
@@ -220,7 +220,7 @@ async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery,
 
 
 @pytest.mark.usefixtures("disk")
-async def test_without_changes_the_updates_back_off_to_one_a_minute(run, nursery, autojump_clock):
+async def test_peer_save_interval_backs_off_to_one_minute_without_changes(run, nursery, autojump_clock):
     times = []
     run.memory.key_ids_by_node = lambda: times.append(trio.current_time()) or {}
     nursery.start_soon(run.memory.run)
@@ -259,7 +259,7 @@ async def test_only_a_change_to_a_stored_peer_triggers_an_early_save(
 
 
 @pytest.mark.parametrize("flush_s", [0, 8])
-async def test_only_the_first_forget_of_a_burst_is_written_immediately(
+async def test_when_many_peers_are_forgotten_in_a_burst_only_the_first_is_saved_immediately(
     state, run, autojump_clock, monkeypatch, flush_s
 ):
     async def slow_write(save, **_):
@@ -319,7 +319,7 @@ async def test_peer_that_left_is_kept_as_a_seed_only_if_the_local_node_is_leavin
     assert load_peer_addresses(state) == seeds
 
 
-async def test_a_member_counts_as_knowing_the_new_address_of_this_agent_a_minute_after_the_move(state, autojump_clock):
+async def test_peer_is_assumed_to_know_the_new_local_address_one_minute_after_it_changed(state, autojump_clock):
     run = Run(state, has_key=True)
     run.show_n3()
     run.address = ("10.0.0.41", 7931)
@@ -518,7 +518,7 @@ async def test_stored_peer_without_a_valid_id_is_reported_by_its_address_only(st
     assert Run(state).forget(N3.addr) is not None
 
 
-async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
+async def test_absent_peer_with_two_stored_addresses_keeps_both_until_it_returns(state):
     addresses = [N3.addr, "10.0.0.4:7931"]
     state.save("peers", [*addresses, {address: [N3.node_id, "n3"] for address in addresses}])
     Run(state).save()

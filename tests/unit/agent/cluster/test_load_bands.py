@@ -16,7 +16,7 @@ def test_load_band_is_entered_at_its_threshold_and_left_with_hysteresis(loads, t
     assert [bands.update_band("n1", None if load is None else 2 * load, 2000) for load in loads] == told
 
 
-def test_a_node_without_known_cpus_is_in_no_band():
+def test_node_with_an_unknown_cpu_count_has_no_load_band():
     bands = LoadBandTracker()
     assert [bands.update_band("n1", load, 0) for load in (0, 900)] == ["", ""]
 

@@ -35,15 +35,15 @@ def targets(*members):
         (member(payload=encode_metrics_address(("example.com/path?", 1))), None),
     ],
 )
-def test_a_node_is_listed_where_prometheus_can_reach_it(node, target):
+def test_node_is_a_scrape_target_only_at_an_address_that_prometheus_can_reach(node, target):
     assert targets(node).get("n1") == target
 
 
-def test_a_living_node_replaces_the_dead_one_that_had_its_address():
+def test_dead_node_is_not_a_scrape_target_if_a_live_node_has_its_address():
     assert targets(member(1), member(2, state=State.DEAD)) == {"n1": "10.0.0.1:7933"}
 
 
-def test_a_worker_is_a_target_once_it_has_served_at_its_own_nodes_address():
+def test_worker_is_a_scrape_target_only_if_it_has_served_and_uses_the_address_of_its_node():
     view = {"a": SimpleNamespace(addr="10.0.0.1:7931"), "b": SimpleNamespace(addr="[fd00::2]:7931")}
     handles = "10.0.0.1:1", "http://10.0.0.1:2/", "10.0.0.9:1", "tcp://10.0.0.1:1", "10.0.0.1:1/x", "actor"
     workers = [

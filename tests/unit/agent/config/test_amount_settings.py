@@ -16,7 +16,7 @@ def test_resource_amounts_are_merged_from_file_environment_and_flags(tmp_path):
     assert config.origin("resources.matlab").where == "--resource matlab"
 
 
-def test_a_number_in_quotes_gets_a_hint(tmp_path):
+def test_quoted_resource_amount_is_rejected_with_a_hint_to_drop_the_quotes(tmp_path):
     (tmp_path / "shoal.toml").write_text('[resources]\nmatlab = "4"\n')
     with pytest.raises(BadConfiguration, match="without quotes"):
         load_config(str(tmp_path), environ={})
@@ -43,7 +43,7 @@ def test_displayed_reserve_values_parse_back_to_the_same_configuration(reserve):
         ({"reserve": {"memory": 8}}, "8GiB or 8MiB"),
     ],
 )
-def test_a_wrong_amount_is_refused(settings, cause):
+def test_invalid_resource_amount_is_rejected_with_the_cause(settings, cause):
     with pytest.raises(BadConfiguration, match=cause):
         Config.of(settings)
 
@@ -51,12 +51,12 @@ def test_a_wrong_amount_is_refused(settings, cause):
 @pytest.mark.parametrize(
     ("typed", "seconds"), [('"2h"', 7200), ("02:00:00", 7200), ('"1-00:00:00"', 86400), ("0", 0), ('"UNLIMITED"', 0)]
 )
-def test_max_time_is_read_as_in_slurm(tmp_path, typed, seconds):
+def test_max_time_accepts_slurm_duration_formats(tmp_path, typed, seconds):
     (tmp_path / "shoal.toml").write_text(f"[claims]\nmax_time = {typed}\n")
     assert load_config(str(tmp_path), environ={}).claims.max_time == seconds
 
 
 @pytest.mark.parametrize("value", [30, 1.5, "30", "1.5", "1,5", "+30"])
-def test_max_time_needs_its_unit(value):
+def test_max_time_without_a_unit_is_rejected(value):
     with pytest.raises(BadConfiguration, match="with its unit"):
         Config.of({"claims": {"max_time": value}})

@@ -20,19 +20,19 @@ from shoal.agent.errors import BadConfiguration
         ("reserve", 'disk = "-1GiB"', "expected"),
     ],
 )
-def test_a_bad_value_is_named_with_its_file_and_line(tmp_path, section, line, cause):
+def test_invalid_only_for_or_disk_reserve_is_rejected_with_its_file_and_line(tmp_path, section, line, cause):
     (tmp_path / "shoal.toml").write_text(f"[{section}]\n\n{line}\n")
     with pytest.raises(BadConfiguration, match=rf"shoal\.toml:3: {section}\..*{cause}"):
         load_config(str(tmp_path), environ={})
 
 
-def test_a_reserve_without_a_path_gets_a_warning():
+def test_disk_reserve_without_disk_paths_gets_a_warning():
     assert "no effect" in Config.of({"reserve": {"disk": "1GiB"}}).warnings[0]
     assert not Config.of({"reserve": {"disk": "1GiB"}, "detect": {"disk_paths": ["/data"]}}).warnings
 
 
 @pytest.mark.parametrize(("section", "key"), [(Config().node, "only_for"), (Config().reserve, "disk")])
-def test_a_child_agent_reads_the_pickle_of_a_parent_without_the_setting(section, key):
+def test_config_pickled_without_a_newer_setting_is_restored_with_the_default(section, key):
     state = section.__getstate__()
     del state[key]
     restored = object.__new__(type(section))

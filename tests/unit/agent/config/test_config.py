@@ -132,7 +132,7 @@ def test_every_problem_is_named_at_once(refused):
     assert [line.split(": ")[1] for line in message.splitlines()] == ["log.level", "log.format", "gossip.profile"]
 
 
-def test_variables_are_checked_like_keys(refused):
+def test_misspelled_or_invalid_environment_variable_is_rejected_with_its_name(refused):
     assert refused("", environ={"SHOAL_GOSSIP_PROFIL": "lan"}) == (
         "SHOAL_GOSSIP_PROFIL: gossip.profil: unknown key; did you mean profile?"
     )
@@ -160,7 +160,7 @@ def test_a_file_that_every_user_can_change_gives_a_warning(write, mode, warned):
     assert load_config(str(path), environ={}).warnings == (told if warned else ())
 
 
-def test_a_label_of_few_mib_gives_a_warning(write):
+def test_implausibly_small_memory_label_gets_a_warning_about_its_unit(write):
     config = load_config(write("[labels]\ngpu_vram_mb = 24\nram_mb = 65536\nrack = 7\n"), environ={})
     assert config.warnings == ("gpu_vram_mb=24 means 24 MiB; write gpu_vram_mb=24GiB for GiB",)
     assert config.labels["gpu_vram_mb"] == 24
@@ -227,7 +227,7 @@ def test_unreadable_configuration_directory_is_a_configuration_error(tmp_path, m
         load_config(str(tmp_path), environ={})
 
 
-def test_watched_paths_are_a_list_of_absolute_paths(write, refused):
+def test_disk_paths_setting_accepts_only_a_list_of_absolute_paths(write, refused):
     config = load_config(write('[detect]\ndisk_paths = ["/srv", "/var/lib"]\n'), environ={})
     assert config.detect.disk_paths == ("/srv", "/var/lib")
     assert load_config(write(""), environ={"SHOAL_DETECT_DISK_PATHS": "/a, /b"}).detect.disk_paths == ("/a", "/b")
@@ -270,7 +270,7 @@ def test_a_file_that_is_too_large_or_too_deep_is_refused(refused, text, says):
         ({5: {"a": 1}}, "5: unknown section [5]"),
     ],
 )
-def test_wrong_settings_in_code_are_refused(settings, message):
+def test_invalid_sections_passed_to_config_of_are_rejected(settings, message):
     with pytest.raises(BadConfiguration) as caught:
         Config.of(settings)
     assert caught.value.message.startswith(message)
@@ -323,7 +323,7 @@ def test_an_advertised_address_of_the_other_ip_version_is_a_warning(write, bind,
     )
 
 
-def test_an_advertised_address_without_a_port_has_the_bound_one(write):
+def test_advertise_address_without_a_port_uses_the_bind_port(write):
     for bind, advertise, port in (("10.0.0.7:9000", "203.0.113.5", 9000), (":9000", "203.0.113.5:8000", 8000)):
         text = f'[gossip]\nbind = "{bind}"\nallow_plaintext = true\nadvertise = "{advertise}"\n'
         assert load_config(write(text), environ={}).gossip.advertise == ("203.0.113.5", port)
@@ -345,13 +345,13 @@ def test_explicitly_configured_socket_is_distinguished_from_the_default(write, t
     assert not load_config(write(""), environ={}).names_socket
 
 
-def test_a_choice_may_be_the_member_of_a_text_enum():
+def test_str_enum_member_is_accepted_as_the_value_of_a_choice_setting():
     level = enum.StrEnum("Level", ["ERROR"])
     assert Config.of({"log": {"level": level.ERROR}}).log.level == "error"
 
 
 @pytest.mark.parametrize(("name", "is_id"), [("ab" * 16, True), ("a b " * 8, False), ("my box", False)])
-def test_only_a_name_like_a_node_id_gets_the_hint_about_ids(name, is_id):
+def test_invalid_node_name_error_mentions_node_ids_only_if_the_name_looks_like_an_id(name, is_id):
     with pytest.raises(BadConfiguration) as caught:
         Config.of({"node": {"name": name}})
     assert ("node id" in caught.value.message) is is_id

@@ -25,13 +25,13 @@ ID = "5a606e49" + "0" * 24
         ("x" * 300, "x" * 253),
     ],
 )
-def test_a_host_name_gives_a_legal_name(host, name):
+def test_host_name_is_sanitized_into_a_valid_node_name(host, name):
     assert derive_node_name_from_hostname(host, ID) == name
     assert is_valid_node_or_cluster_name(name)
 
 
 @pytest.mark.parametrize("name", ["-o", "a b", "a\nb", "`id`", "\x1b[2J", "a" * 254, "0" * 32, "\udce9"])
-def test_a_configured_name_that_breaks_the_rule_is_refused(name):
+def test_invalid_configured_node_name_is_rejected(name):
     assert not is_valid_node_or_cluster_name(name)
     with pytest.raises(BadConfiguration, match=r"node\.name: expected a name"):
         Config.of({"node": {"name": name}})

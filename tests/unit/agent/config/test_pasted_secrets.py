@@ -45,7 +45,7 @@ def no_lookups(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [TOKEN, LONG_TOKEN, TOKEN.upper(), TOKEN[:60], f"{TOKEN}:7931", (TOKEN, 7931)])
-async def test_a_token_as_a_seed_is_valid_but_is_neither_kept_nor_looked_up(no_lookups, seed):
+async def test_join_token_given_as_a_seed_is_masked_with_a_warning_and_never_resolved(no_lookups, seed):
     config = Config.of({"gossip": {"seeds": [seed]}})
     assert [format_seed(seed) for seed in config.gossip.seeds] == ["(secret)"]
     assert ["shoal init --join" in warning for warning in config.warnings] == [True]
@@ -96,5 +96,5 @@ def test_a_command_masks_a_misplaced_secret(shoal, command, secret):
     assert_masked(printed, secret)
 
 
-def test_a_label_in_the_form_of_a_key_is_shown(shoal):
+def test_label_value_that_looks_like_a_gossip_key_is_not_masked(shoal):
     assert KEY in shoal("config", "show", "--label", f"sha256={KEY}")[1]

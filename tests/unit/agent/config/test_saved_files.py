@@ -125,7 +125,7 @@ def test_a_field_given_twice_in_json_is_refused(save):
         read_task_file(save('{"requirement": "a", "requirement": "b"}'))
 
 
-def test_variables_may_keep_the_quotes_and_line_ends_of_their_file(tmp_path):
+def test_environment_values_with_quotes_or_carriage_returns_are_parsed_correctly(tmp_path):
     environ = {
         "SHOAL_NODE_NAME": '"a"\r', "SHOAL_LOG_LEVEL": "DEBUG", "SHOAL_LABELS_SPOT": "False\r",
         "SHOAL_GOSSIP_SEEDS": '["a:1", "[::1]:2"]', "SHOAL_RESERVE_GPUS": "[0, 1]",
@@ -135,14 +135,14 @@ def test_variables_may_keep_the_quotes_and_line_ends_of_their_file(tmp_path):
     assert (config.gossip.seeds, config.reserve.gpus) == ((("a", 1), ("::1", 2)), (0, 1))
 
 
-def test_a_misnamed_file_gets_a_warning_and_a_side_file_is_skipped(save):
+def test_misnamed_file_in_conf_d_gets_a_warning_but_hidden_and_backup_files_are_skipped(save):
     for name in ("._a.toml", "a.toml.bak", "b.toml.txt", "c.conf"):
         path = save(b"\0\5", f"conf.d/{name}")
     warnings = load_config(str(Path(path).parents[1]), environ={}).warnings
     assert [Path(warning.split()[0]).name for warning in warnings] == ["b.toml.txt", "c.conf"]
 
 
-def test_many_labels_keep_their_lines_and_too_many_are_refused(save):
+def test_labels_up_to_the_limit_keep_their_line_numbers_and_more_labels_are_rejected(save):
     lines = ["[labels]", *(f"k{number} = 1" for number in range(MAX_LABELS + 1))]
     assert load_config(save("\n".join(lines[:-1])), environ={}).origin("labels.k4000").where.endswith(":4002")
     with pytest.raises(BadConfiguration, match=f"at most {MAX_LABELS} labels"):

@@ -14,7 +14,7 @@ def _refuse(number):
 
 
 @pytest.mark.parametrize(("number", "exit_code"), [(errno.EIO, 75), (errno.ESTALE, 75), (errno.EACCES, 78)])
-def test_a_disk_that_does_not_answer_is_tried_again_later(tmp_path, monkeypatch, number, exit_code):
+def test_config_file_io_error_has_exit_code_75_and_a_permission_error_has_78(tmp_path, monkeypatch, number, exit_code):
     """systemd does not restart a service that ended with code 78, so a temporary error needs another code."""
     path = tmp_path / "shoal.toml"
     path.write_text("")
@@ -27,7 +27,7 @@ def test_a_disk_that_does_not_answer_is_tried_again_later(tmp_path, monkeypatch,
 @pytest.mark.parametrize(
     ("number", "passes"), [(errno.EIO, True), (errno.ENOTCONN, True), (errno.EACCES, False), (errno.ENOENT, False)]
 )
-def test_a_key_file_on_a_disk_that_does_not_answer_is_waited_for(monkeypatch, number, passes):
+def test_key_file_io_error_is_marked_temporary_but_a_missing_or_forbidden_file_is_not(monkeypatch, number, passes):
     monkeypatch.setattr(key_file.os, "open", _refuse(number))
     with pytest.raises(BadConfiguration) as refused:
         read_key_lines("/etc/shoal/gossip.key", {})

@@ -67,7 +67,7 @@ def written(stream):
     return stream.read()
 
 
-def test_an_entry_has_its_priority_and_its_fields(journal, stream):
+def test_journal_entry_carries_the_priority_and_the_structured_fields(journal, stream):
     configure_logging("info", "auto", stream=stream, environ=stated(stream))
     structlog.get_logger().warning("node.failed", node="ab12", count=3)
     assert journal.entry() == {
@@ -89,7 +89,7 @@ def test_control_characters_in_a_value_are_escaped_and_cannot_inject_a_journal_f
     assert (entry["PRIORITY"], "\x1b" in entry["MESSAGE"]) == ("6", False)
 
 
-def test_an_exception_is_one_entry_with_its_lines(journal, stream):
+def test_exception_traceback_is_logged_as_a_single_journal_entry(journal, stream):
     configure_logging("info", "auto", stream=stream, environ=stated(stream))
     try:
         int("odd")
@@ -130,7 +130,7 @@ def test_sending_to_a_full_journal_socket_does_not_block(journal):
 
 
 @pytest.mark.parametrize("value", ["", "8:1", "x:y", "1", "-1:5", "1:2:3"])
-def test_a_variable_that_names_another_stream_is_ignored(stream, value):
+def test_journal_stream_variable_that_does_not_match_the_stream_is_ignored(stream, value):
     assert not is_journal_stream(stream, value)
 
 

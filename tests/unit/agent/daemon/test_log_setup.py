@@ -64,7 +64,7 @@ def test_a_log_stream_that_fails_does_not_stop_the_agent():
     line("json", Full())
 
 
-def test_a_program_without_log_configuration_keeps_its_standard_output(capsys):
+def test_embedded_agent_logs_to_stderr_if_the_host_program_configured_no_logging(capsys):
     structlog.reset_defaults()
     log = Log("shoal.test")
     configure_embedded_logging("info", "json")
@@ -77,7 +77,7 @@ def test_a_program_without_log_configuration_keeps_its_standard_output(capsys):
     assert "agent.stopped" in host.getvalue()
 
 
-def test_a_program_that_configured_its_logs_keeps_them():
+def test_embedded_agent_keeps_the_logging_configuration_of_the_host_program():
     host = io.StringIO()
     configure_logging("warning", "json", stream=host)
     configure_embedded_logging("debug", "human")

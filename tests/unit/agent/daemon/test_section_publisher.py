@@ -51,14 +51,14 @@ def test_updates_go_by_gossip_while_a_member_of_an_older_release_is_present(late
 
 
 @pytest.mark.parametrize("later", [member("old", "0.9.0"), member("old", state=State.DEAD)], ids=["upgraded", "dead"])
-def test_batches_are_used_while_all_members_can_read_them(later):
+def test_updates_are_batched_only_while_all_live_members_support_batches(later):
     driver = FakeDriver()
     for heard, uses_batches in ((member("new", "0.10.0"), True), (member("old", "0.8.0"), False), (later, True)):
         driver.hear(heard, RECORD)
         assert (driver.uses_batches, driver.is_direct()) == (uses_batches, True)
 
 
-def test_only_sections_that_go_by_gossip_share_its_rate_limit():
+def test_only_nodes_that_gossip_their_claims_count_toward_the_gossip_rate_limit():
     driver = FakeDriver()
     driver.hear(member("small"), CLAIMS)
     driver.hear(member("large", claims=LARGE), CLAIMS)

@@ -30,7 +30,7 @@ def test_notifier_sends_the_sd_notify_ready_reloading_and_stopping_messages(mana
     assert manager.recv(4096) == b"STOPPING=1"
 
 
-def test_an_abstract_address_begins_with_a_zero_byte():
+def test_notify_socket_starting_with_an_at_sign_is_used_as_an_abstract_address():
     name = f"shoal-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(f"\0{name}")

@@ -50,7 +50,7 @@ def test_node_fields_are_read_only(node):
 
 @pytest.mark.parametrize("name", ["dask", "xoscar", "ray"])
 @pytest.mark.parametrize("asked", [{}, {"actor": "W"}, {"role": "r"}, {"actor": "W", "role": "r"}, {"actor": "w"}])
-def test_a_node_selects_a_runtime_as_the_requirement_does(name, asked):
+def test_node_runtime_method_selects_the_same_runtime_as_requirement_matching(name, asked):
     runtimes = (
         Runtime(name="dask", instance="a", handle="1", actors=("W",), roles=("r",)),
         Runtime(name="xoscar", instance="b", handle="2", roles=("r",)),

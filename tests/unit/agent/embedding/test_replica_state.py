@@ -14,7 +14,7 @@ def message(event="snapshot", **capabilities):
     return {"event": event, "nodes": [row], "gone": [], "token": "t", "here": "box", "isolated": False, "now": 0.0}
 
 
-def test_a_label_that_an_older_agent_knows_only_by_its_code_gets_its_name():
+def test_replica_resolves_the_numeric_label_codes_that_an_older_agent_cannot_name():
     replica = ReplicaState()
     replica.apply_message(
         message(labels={"os": "linux"}, unlisted=[[LABELS["gpu_cards"].code, "1 x A + 1 x B"], [60000, 1]])

@@ -28,6 +28,6 @@ def test_server_sent_event_has_id_and_event_fields():
     assert not EVENT_STREAM.encode_event({"event": "snapshot", "partial": True}).startswith(b"id")
 
 
-def test_a_lone_surrogate_is_replaced():
+def test_lone_surrogate_in_a_json_response_is_replaced_with_a_question_mark():
     (line,) = encode_json_chunks({"text": "\ud800"})
     assert json.loads(line) == {"text": "?"}

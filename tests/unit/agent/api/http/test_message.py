@@ -119,7 +119,7 @@ def test_data_pipelined_after_a_chunked_request_is_never_parsed():
         b"ffffffffffffffffff\r\n",
     ],
 )
-def test_broken_chunks_are_refused(chunks):
+def test_request_with_malformed_chunked_encoding_is_never_accepted(chunks):
     found, end = read(request(b"POST /v1/find HTTP/1.1", b"Transfer-Encoding: chunked", body=chunks + b"x" * 9999))
     assert (found, end) in (([], 400), ([], 413), ([], "body"))
 
@@ -198,7 +198,7 @@ def test_request_with_expect_100_continue_gets_the_interim_response():
     assert exchange.parse_next_request().body == b"{}"
 
 
-def test_an_answer_to_head_has_the_length_and_no_body():
+def test_head_response_has_a_content_length_but_no_body():
     exchange = HttpServerCodec()
     exchange.feed(request(b"HEAD / HTTP/1.1"))
     exchange.parse_next_request()

@@ -101,13 +101,13 @@ def test_body_with_an_unsupported_content_type_is_rejected(kind):
     assert caught.value.status == 415
 
 
-def test_an_argument_in_two_places_is_refused():
+def test_argument_given_in_two_parts_of_a_request_is_rejected():
     assert merge_arguments({"a": 1}, {"b": 2}) == {"a": 1, "b": 2}
     with pytest.raises(BadArgument, match="twice"):
         merge_arguments({"a": 1}, {"a": 1})
 
 
-def test_a_repeated_key_is_found_in_linear_time():
+def test_duplicate_key_in_a_json_body_is_detected_in_linear_time():
     """A body of 1 MiB held the event loop for minutes, and any user could send it to the port."""
     members = ",".join(f'"{number}":0' for number in range(30_000))
 

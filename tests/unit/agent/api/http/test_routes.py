@@ -66,7 +66,7 @@ def test_unsupported_method_gets_405_with_an_allow_header(method, path, allowed)
     assert (caught.value.status, caught.value.headers) == (405, {"allow": allowed})
 
 
-def test_each_call_has_a_path_and_no_two_share_one():
+def test_every_api_call_has_a_route_and_no_two_routes_share_method_and_path():
     assert {route.call.name for route in ROUTES.routes} == {call.name for call in api_for(None).calls}
     ways = [(route.method, route.path) for route in ROUTES.routes]
     assert len(set(ways)) == len(ways)

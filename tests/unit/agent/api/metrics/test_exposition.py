@@ -79,7 +79,7 @@ def test_accept_header_selects_the_exposition_format(accept, wanted):
     assert wants_openmetrics(accept) is wanted
 
 
-def test_samples_of_a_metric_family_are_read_at_the_same_moment():
+def test_metric_family_is_not_changed_by_samples_added_after_it_was_read():
     seen = [((), 1)]
     metric = Metric(name="x", kind=MetricKind.GAUGE, help="X.", read=lambda _: seen)
     (family,) = read_metric_families([metric], None)

@@ -34,7 +34,7 @@ def listening(path):
         yield sock
 
 
-def test_the_socket_outlives_the_agent_that_served_it(listening, path, given):
+def test_socket_from_systemd_stays_usable_after_its_listener_is_closed(listening, path, given):
     environment = given(listening.fileno())
     with take_systemd_socket(environment) as sock:
         assert environment == {"PATH": "/bin"}, "child processes must not use the socket too"
@@ -49,7 +49,7 @@ def test_the_socket_outlives_the_agent_that_served_it(listening, path, given):
             assert Path(path).exists()
 
 
-def test_a_socket_for_another_process_is_not_used(listening, given):
+def test_systemd_socket_is_ignored_if_listen_pid_names_another_process(listening, given):
     assert take_systemd_socket(given(listening.fileno(), LISTEN_PID=str(os.getppid()))) is None
     assert take_systemd_socket({}) is None
 

@@ -22,7 +22,7 @@ def admitted(connections, caller, wanted, at=0.0):
     return [seat for _ in range(wanted) if (seat := connections.admit(caller, at)) is not None]
 
 
-def test_one_user_does_not_lock_out_another():
+def test_user_with_many_connections_leaves_connection_slots_for_another_user():
     connections = ConnectionLimiter(100)
     assert len(admitted(connections, ANN, 1000)) == 50
     assert len(admitted(connections, BOB, 1000)) == 25
@@ -88,7 +88,7 @@ def test_connection_limit_is_derived_from_the_file_descriptor_limit(monkeypatch,
         (256, resource.RLIM_INFINITY, DESCRIPTOR_LIMIT),
     ],
 )
-def test_the_soft_limit_is_raised_towards_the_hard_one(monkeypatch, soft, hard, raised):
+def test_soft_file_descriptor_limit_is_raised_but_not_above_the_hard_limit(monkeypatch, soft, hard, raised):
     given = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", lambda _, limits: given.append(limits))

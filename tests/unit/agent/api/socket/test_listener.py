@@ -41,7 +41,7 @@ def test_socket_has_mode_0660_and_is_removed_on_close(path):
     assert names(path) == []
 
 
-def test_a_second_agent_is_refused_and_changes_nothing(path):
+def test_second_agent_on_the_same_socket_is_refused_and_the_first_keeps_listening(path):
     listener = open_listener(path, NO_GROUP)
     try:
         with pytest.raises(SocketInUse, match=rf"another agent \(pid {os.getpid()}\) answers on") as caught:
@@ -72,7 +72,7 @@ def test_stale_socket_and_lock_file_of_a_killed_agent_are_replaced(path, directo
     assert names(path) == []
 
 
-def test_a_socket_of_another_agent_is_not_deleted(path):
+def test_closing_a_listener_keeps_a_socket_that_another_process_bound_at_its_path(path):
     first = open_listener(path, NO_GROUP)
     Path(path).unlink()
     with socket.socket(socket.AF_UNIX) as other:
@@ -89,7 +89,7 @@ def test_a_file_that_is_no_socket_is_never_replaced(path, directory):
     assert names(path) == ["api.sock"]
 
 
-def test_a_directory_that_anybody_may_change_is_refused(path, directory):
+def test_world_writable_socket_directory_is_rejected_and_keeps_its_mode(path, directory):
     """An administrator chose this directory, so other programs may use it, and its mode must not be changed."""
     directory.chmod(0o777)
     with pytest.raises(BadConfiguration, match="can be changed by other users"):
@@ -115,7 +115,7 @@ def test_missing_directory_of_a_configured_socket_path_is_an_error(path, tmp_pat
     assert not (tmp_path / "run").exists()
 
 
-def test_an_impossible_path_is_a_configuration_error(tmp_path):
+def test_socket_path_below_a_regular_file_is_a_configuration_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(BadConfiguration, match="cannot be created: Not a directory"):
         open_listener(str(tmp_path / "file" / "api.sock"), NO_GROUP)
@@ -128,7 +128,7 @@ def deleted(path):
 
 
 @pytest.mark.parametrize("lost", ["both", "socket", "lock", "file"])
-def test_a_path_that_was_deleted_is_bound_again(tmp_path, lost):
+def test_listener_rebinds_after_its_socket_or_lock_file_is_deleted(tmp_path, lost):
     path = tmp_path / "api.sock"
     first = open_listener(str(path), NO_GROUP)
     assert not first.needs_rebind
@@ -154,7 +154,7 @@ def test_a_path_that_was_deleted_is_bound_again(tmp_path, lost):
     assert sorted(tmp_path.iterdir()) == []
 
 
-def test_a_group_that_appears_later_gets_the_socket(path, monkeypatch):
+def test_socket_is_assigned_to_its_group_once_the_group_lookup_succeeds(path, monkeypatch):
     """The group may come from a directory service that starts after the agent."""
     late = open_listener(path, NO_GROUP)
     assert (late.group, late.missing_group, late.retry_group_lookup()) == (None, NO_GROUP, False)
@@ -238,7 +238,7 @@ def test_an_unknown_group_has_no_id():
 
 @pytest.mark.root
 @pytest.mark.parametrize("planted", ["directory", "link"])
-def test_a_directory_of_another_user_is_refused_by_root_too(tmp_path, planted):
+def test_socket_directory_owned_by_another_user_is_rejected_even_for_root(tmp_path, planted):
     (tmp_path / "real").mkdir()
     place = tmp_path / "place"
     if planted == "directory":

@@ -135,7 +135,7 @@ def test_invalid_configuration_is_an_error_only_if_passed_with_the_config_flag(a
     assert "the configuration is ignored" in err
 
 
-def test_a_user_s_own_configuration_is_read_as_the_agent_reads_it(asked, tmp_path, monkeypatch, capsys):
+def test_detect_reads_the_user_configuration_from_xdg_config_home(asked, tmp_path, monkeypatch, capsys):
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/shoal.toml").write_text("[labels]\nrack = 9\n")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))

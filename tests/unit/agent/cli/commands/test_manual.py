@@ -21,7 +21,7 @@ def plain(page):
     return page.replace(r"\-", "-").replace(r"\&", "").replace(r"\e", "\\")
 
 
-def test_every_command_has_its_options_and_an_example():
+def test_man_page_lists_every_command_with_options_and_examples():
     page = plain(render_commands_man_page())
     assert re.findall(r"^\.SS (.*)$", page, re.MULTILINE) == list(entry.COMMANDS)
     assert ".B --refused-timeout REFUSED_TIMEOUT" in page
@@ -29,7 +29,7 @@ def test_every_command_has_its_options_and_an_example():
     assert "==SUPPRESS==" not in page
 
 
-def test_every_setting_is_described():
+def test_settings_man_page_lists_every_setting():
     found = re.findall(r"^\.TP\n\.B (\w+)$", plain(render_settings_man_page()), re.MULTILINE)
     assert found == [key for keys in SETTINGS.values() for key in keys]
 

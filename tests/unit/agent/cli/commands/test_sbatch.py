@@ -156,13 +156,13 @@ def test_ignored_directive_gets_a_warning_with_its_line_number(read):
 
 
 @pytest.mark.parametrize(("typed", "meant"), [("gpu", "gpus"), ("tiem", "time"), ("cpu-per-task", "cpus-per-task")])
-def test_a_mistyped_directive_is_not_taken_for_a_harmless_one(read, typed, meant):
+def test_mistyped_directive_gets_its_own_warning_with_the_closest_valid_name(read, typed, meant):
     warnings = read(script(f"--{typed}=1", "--ntasks-per-core=1 --tmp=1G --nice=5 --gpu-bind=closest"))[2]
     assert warnings[0] == f"line 2 of job.sh: --{typed} is ignored; did you mean --{meant}?"
     assert warnings[1:] == ["job.sh: ignored: --ntasks-per-core, --tmp, --nice, --gpu-bind"]
 
 
-def test_a_long_line_of_data_does_not_hold_up_the_check(read):
+def test_script_with_a_very_long_line_is_checked_without_hanging(read):
     content = f"{SCRIPT}echo {'0a' * 400_000}\nsqueue\n"  # this took hours when each pattern read all of it
     assert read(content)[2] == ["line 8 of job.sh: shoal has no squeue; remove it, or use shoal jobs"]
 
@@ -181,7 +181,7 @@ def test_signal_directive_sets_the_signal_sent_before_the_time_limit(read, text,
     assert (terms.warning_signal, terms.warning_s, terms.warns_shell) == expected
 
 
-def test_requeue_runs_only_a_lost_task_again(read):
+def test_requeue_directive_retries_lost_tasks_but_not_failed_or_timed_out_tasks(read):
     batch = read(script("--requeue --export=ALL,MODE=a=b"))[1]
     assert [batch.should_retry(state, 0) for state in ("lost", "failed", "timeout")] == [True, False, False]
     assert batch.spec.variables[b"MODE"] == b"a=b"
@@ -226,7 +226,7 @@ def test_use_of_slurm_variables_or_srun_outside_the_script_shell_gets_a_warning(
     assert [word in each and each.startswith("line 3 ") for each in warnings] == ([True] if word else [])
 
 
-def test_a_script_that_is_not_shell_and_several_tasks_get_a_warning(read):
+def test_non_shell_script_or_srun_with_several_tasks_gets_a_warning(read):
     program = "#!/usr/bin/env python3\n#SBATCH -c 1\nos.system('srun train ' + os.environ['SLURM_JOB_ID'])\n"
     _, batch, warnings = read(program)
     assert (batch.script, len(warnings)) == (program.encode(), 2)
@@ -240,7 +240,7 @@ def test_a_job_without_a_name_is_listed_by_its_script(read, first):
 
 
 @pytest.mark.parametrize("content", [SCRIPT, script("-t 30")])
-def test_a_job_can_submit_its_own_copy(read, tmp_path, monkeypatch, content):
+def test_stored_copy_of_a_job_script_can_be_submitted_again_unchanged(read, tmp_path, monkeypatch, content):
     first = read(content)[1]
     (tmp_path / "job.sh").chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -270,7 +270,7 @@ def test_script_with_latin_1_or_binary_content_is_copied_unchanged(read, content
 
 
 @pytest.mark.parametrize(("content", "error"), [("#SBATCH -c 1\n", "line 1 "), (SCRIPT + "#" * (1 << 20), "limit")])
-def test_a_script_without_an_interpreter_or_past_the_limit_is_refused(read, content, error):
+def test_script_without_a_shebang_or_over_the_size_limit_is_rejected(read, content, error):
     with pytest.raises(UsageError, match=error):
         read(content)
 

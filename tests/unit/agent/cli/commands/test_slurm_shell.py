@@ -52,19 +52,19 @@ def test_slurm_job_variables_are_visible_to_the_script_but_not_to_child_programs
     assert (code, lines, err) == (0, ["17 alpha 1 4 2 1024", 'a $(id) "b"', "alpha", "4"], "")
 
 
-def test_each_task_of_an_array_has_a_number_of_its_own_as_its_id(run):
+def test_each_array_task_gets_a_distinct_slurm_job_id(run):
     body = "echo $SLURM_JOB_ID $SLURM_ARRAY_JOB_ID $SLURM_ARRAY_TASK_COUNT $SLURM_ARRAY_TASK_MIN $SLURM_ARRAY_TASK_MAX"
     assert run("-c 1", body, [2, 8, 14], task=8)[1] == ["17000008 17 3 2 14"]
     assert run("-c 1", body, [b"../a", b"../a"], task=1)[1] == ["17000001 17 2 0 1"]
 
 
-def test_a_bash_that_the_script_starts_has_the_variables_and_srun(run, tmp_path):
+def test_child_bash_inherits_the_slurm_variables_and_srun(run, tmp_path):
     (tmp_path / "site.sh").write_text("SITE=yes")
     body = """srun bash -c 'srun echo $SLURM_JOB_ID $SITE'"""
     assert run("-c 1", body, BASH_ENV=str(tmp_path / "site.sh"))[:2] == (0, ["17 yes"])
 
 
-def test_srun_runs_its_command_with_the_streams_and_returns_its_code(run):
+def test_srun_passes_through_standard_streams_and_the_exit_code(run):
     body = """A=1 srun -u --cpu-bind cores -n1 --exclusive -N 1 --export=ALL,B=2 -c2 printenv A B SHOAL_STEP
         srun cat | tr i o
         mkdir sub; srun -D sub --output=file -- pwd; basename "$(cat sub/file)"
@@ -98,18 +98,18 @@ def test_srun_of_several_tasks_fails_the_job(run, tmp_path, directives, line):
     assert (code, lines, "--copies N" in err, (tmp_path / "ran").exists()) == (2, [], True, False)
 
 
-def test_with_a_copy_on_each_node_srun_starts_that_node_s_task(run):
+def test_srun_in_a_multi_node_job_runs_only_the_task_of_the_local_node(run):
     group = {"SHOAL_WORLD_SIZE": "2", "SHOAL_RANK": "1", "SHOAL_HOSTS": "beta,alpha"}
     body = "srun echo $SLURM_NODEID $SLURM_NNODES $(scontrol show hostnames $SLURM_JOB_NODELIST | head -n 1)"
     assert run("-N 2 --ntasks-per-node=1", body, **group)[:2] == (0, ["1 2 beta"])
 
 
-def test_programs_see_the_temporary_directory_and_the_bounds_of_the_array(run):
+def test_child_programs_see_slurm_tmpdir_and_the_array_variables(run):
     body = """/bin/sh -c 'test -d "$SLURM_TMPDIR"'; printenv SLURM_ARRAY_TASK_COUNT SLURM_ARRAY_TASK_MAX"""
     assert run("-c 1", body, [2, 8, 14], task=8)[:2] == (0, ["3", "14"])
 
 
-def test_a_bash_that_the_script_starts_keeps_what_the_script_has_exported(run):
+def test_child_bash_keeps_a_slurm_variable_that_the_script_overrode(run):
     assert run("-c 1", "export SLURM_JOB_NAME=bash; bash -c 'printenv SLURM_JOB_NAME'")[1] == ["bash"]
 
 
@@ -143,7 +143,7 @@ def test_the_restart_count_is_set_only_after_a_restart(run):
         ([0, 8], "scontrol requeue ${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"),
     ],
 )
-def test_a_trap_that_requeues_its_own_job_marks_the_attempt_and_goes_on(run, tmp_path, tasks, line):
+def test_scontrol_requeue_of_the_own_job_writes_a_marker_and_the_script_continues(run, tmp_path, tasks, line):
     body = f"""set +e; requeue() {{ {line}; }}
         trap requeue USR1; trap 'env true; echo cleaned' EXIT
         kill -s USR1 $$; env true; echo finished"""

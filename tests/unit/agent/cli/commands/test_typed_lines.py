@@ -54,7 +54,7 @@ def test_mistaken_submit_option_is_rejected_with_the_correct_syntax(line, hint, 
     assert hint in capsys.readouterr().err
 
 
-def test_a_value_that_a_repeated_option_drops_gets_a_warning(capsys):
+def test_repeated_option_warns_that_only_the_last_value_counts(capsys):
     parsed("--on a --on=b --avoid c --avoid d --gpus 1 --gpus 1 true --x 1 --x 2")
     (warning,) = capsys.readouterr().err.splitlines()
     assert "only --on b counts" in warning

@@ -28,7 +28,7 @@ def ipv6_only(monkeypatch):
 
 
 @pytest.mark.parametrize("source", [TEMPORARY, None])
-def test_a_temporary_address_is_not_stored(ipv6_only, source):
+def test_init_chooses_the_network_prefix_instead_of_a_temporary_ipv6_address(ipv6_only, source):
     ipv6_only(source)
     assert address.choose_bind_setting([]) == address.choose_bind_setting([SEED]) == "fd00:7::/64"
 

@@ -38,7 +38,7 @@ def test_seeds_reachable_from_the_bind_address_pass_the_check(gossip):
     assert check_seeds_reachable(Config.of({"gossip": gossip})) is None
 
 
-def test_a_state_directory_is_tested_without_making_it(tmp_path):
+def test_state_directory_check_rejects_unusable_paths_and_creates_nothing(tmp_path):
     check_state_directory(tmp_path / "a/b")
     assert [*tmp_path.iterdir()] == []
     (tmp_path / "file").touch()

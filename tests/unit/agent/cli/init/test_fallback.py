@@ -72,7 +72,7 @@ def test_pinned_vpn_address_falls_back_to_a_similar_address_on_the_same_interfac
     assert laptop.host_with(WIFI, "wg0 fd00::1/128", "wg0 169.254.0.3/16") == "100.64.0.1"
 
 
-def test_programs_and_older_releases_see_a_plain_address(laptop):
+def test_bind_setting_with_a_fallback_is_a_plain_address_in_toml_and_json(laptop):
     laptop.init()
     gossip = tomllib.loads(laptop.file.read_text())["gossip"]
     assert gossip.keys() == {"bind", "key_file"}

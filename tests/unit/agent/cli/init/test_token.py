@@ -28,7 +28,7 @@ def test_join_token_is_extracted_from_quoted_wrapped_or_surrounding_text(text):
     assert read_token(text, "here") == INVITATION
 
 
-def test_an_expiring_token_is_read_back():
+def test_expiring_join_token_is_parsed_after_line_wrapping_and_upper_casing():
     assert read_token("\r\n".join(textwrap.wrap(EXPIRING.token.upper(), 40)), "here") == EXPIRING
 
 
@@ -58,6 +58,6 @@ def test_an_expiring_token_of_0_9_0_is_read():
 
 
 @pytest.mark.parametrize("invitation", [INVITATION, EXPIRING], ids=["lasting", "expiring"])
-def test_a_token_among_the_seeds_of_an_older_invitation_is_left_out(invitation):
+def test_token_embedded_in_the_seed_list_of_a_join_token_is_dropped(invitation):
     older = attrs.evolve(invitation, seeds=(*invitation.seeds, (TOKEN, 7931)))
     assert read_token(older.token, "here") == invitation

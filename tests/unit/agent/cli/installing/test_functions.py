@@ -36,7 +36,7 @@ def test_install_keywords_produce_the_same_job_options_as_supervise_keywords(mon
 
 
 @pytest.mark.parametrize(("kind", "function"), [("supervise", supervise), ("proxy", open_proxy), ("publish", publish)])
-def test_each_keyword_of_the_function_has_its_flag(kind, function):
+def test_each_keyword_of_supervise_proxy_and_publish_maps_to_a_cli_flag(kind, function):
     keywords = {name for name, each in inspect.signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY}
     if function is supervise:
         keywords |= WorkerKeywords.__optional_keys__
@@ -130,7 +130,7 @@ def test_ignore_environment_flag_of_python_is_passed_to_the_subprocess(echo, mon
     assert told == ["proxy a --install 1"]
 
 
-def test_an_error_repeats_the_last_30_lines(monkeypatch):
+def test_install_error_includes_the_last_30_lines_of_output(monkeypatch):
     running(monkeypatch, "print(*range(40), sep=chr(10)); os._exit(1)")
     with pytest.raises(ShoalError) as raised:
         install("proxy", "chat", report=len)

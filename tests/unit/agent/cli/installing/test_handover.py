@@ -54,7 +54,7 @@ def listens(listener):
     return bool(listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
 
 
-def test_a_new_socket_is_given_to_systemd_and_a_stored_one_is_used(start, stored):
+def test_proxy_stores_a_new_socket_with_systemd_and_reuses_an_already_stored_socket(start, stored):
     port = stored.getsockname()[1]
     assert start("127.0.0.2", port) == start("127.0.0.2", port, stored) == (0, ("127.0.0.2", port))
     assert (start("127.0.0.1", port, stored), listens(stored)) == ((0, None), True)

@@ -47,7 +47,7 @@ def test_unit_file_always_restarts_and_kills_only_the_main_process(machine):
     assert paths == " /bin/sh ".join(own_files("alpha"))
 
 
-def test_only_the_unit_of_a_proxy_keeps_a_socket(machine):
+def test_only_proxy_units_enable_the_systemd_file_descriptor_store(machine):
     for command in ("proxy", "supervise"):
         unit.UserUnit.for_command(command, "chat").enable()
     proxy, supervisor = (machine.unit_file(f"shoal-{name}-chat")["Service"] for name in ("proxy", "supervise"))
@@ -58,7 +58,7 @@ def test_only_the_unit_of_a_proxy_keeps_a_socket(machine):
 
 
 @pytest.mark.parametrize("flags", [[], ["-E"]])
-def test_the_unit_starts_this_python_as_it_was_started(machine, monkeypatch, flags):
+def test_unit_start_script_uses_the_interpreter_flags_and_library_path_of_the_installer(machine, monkeypatch, flags):
     (python := machine.root / "a python").write_text('#!/bin/sh\nprintf "%s|" "$LD_LIBRARY_PATH" "$TOKEN" "$@"')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
@@ -187,7 +187,7 @@ def test_a_unit_that_cannot_start_does_not_hang_the_install(machine, monkeypatch
 
 
 @pytest.mark.parametrize(("job", "state"), [("7", "dead"), ("", "running")])
-def test_a_slow_start_is_waited_for(machine, monkeypatch, job, state):
+def test_install_keeps_waiting_while_the_unit_is_still_starting(machine, monkeypatch, job, state):
     start, has_ended, looks = machine.start_unit, unit.UserUnit.has_ended, []
 
     def look(self):
@@ -348,7 +348,7 @@ def test_install_prints_the_sudo_command_if_it_cannot_enable_lingering(machine, 
     assert (code, told.endswith(advice), machine.clock.now, machine.stored()) == (5, True, 1000, [(9000, False)])
 
 
-def test_the_users_systemd_gets_10_s_to_start(machine):
+def test_install_fails_if_the_systemd_user_manager_does_not_start_within_10_s(machine):
     machine.set(manager=None)
     code, told = machine.publish(9000)
     assert (code, round(machine.clock.now), machine.files()) == (5, 1010, [])
@@ -392,6 +392,6 @@ def test_uninstall_keeps_a_unit_file_that_another_machine_with_the_same_home_nee
     assert (machine.shoal("publish docs --uninstall"), machine.files()) == ((0, REMOVED), [])
 
 
-def test_a_mistyped_uninstall_lists_the_units(machine):
+def test_uninstall_of_a_mistyped_name_lists_the_installed_units(machine):
     machine.publish(9000)
     assert machine.shoal("publish dosc --uninstall")[1].endswith(f"hint: installed are {UNIT}\n")

@@ -33,7 +33,9 @@ def check(monkeypatch, kinds):
         ("open open open agent", 0, "open open open"),
     ],
 )
-def test_up_to_three_other_nodes_are_tried_until_one_refuses(monkeypatch, kinds, warnings, tried):
+def test_ssh_agent_check_tries_up_to_three_nodes_and_stops_at_the_first_denied_login(
+    monkeypatch, kinds, warnings, tried
+):
     monkeypatch.setenv("SSH_AUTH_SOCK", "/agent")
     told, logged_in = check(monkeypatch, kinds)
     assert ([text.split(",")[0] for text in told], logged_in) == (
@@ -42,6 +44,6 @@ def test_up_to_three_other_nodes_are_tried_until_one_refuses(monkeypatch, kinds,
     )
 
 
-def test_a_login_without_an_ssh_agent_tries_nothing(monkeypatch):
+def test_no_ssh_login_is_tried_if_ssh_auth_sock_is_unset(monkeypatch):
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     assert check(monkeypatch, "agent") == ([], "")

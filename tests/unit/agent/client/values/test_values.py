@@ -31,7 +31,7 @@ def test_node_supports_positional_pattern_matching():
             assert (node_id, name) == ("a", "n1")
 
 
-def test_values_with_maps_can_be_hashed():
+def test_result_objects_that_contain_dicts_are_hashable():
     answer = {"ok": True, "nodes": [], "task": {"required_tools": ["git"]}, "claim": {"gpus": [0]}}
     assert len({Decision.of(answer), Decision.of(answer), Runtime("r", "i", "h"), Runtime("r", "i", "h")}) == 2
 
