@@ -115,21 +115,21 @@ class MemberTableChecker:
         self._cluster = cluster
         self._held = {}
         self._every = every
-        self._look()
+        self._check_all_tables()
 
-    def _look(self):
+    def _check_all_tables(self):
         """Checks every entry and the size of each running node's member table, and schedules the next check."""
         cluster = self._cluster
         own_statuses = {m.node.identity.node_id: m.node._core.me.status for m in cluster.machines}
         for machine in cluster.running_machines():
             for entry in machine.node._core.table:
-                self._check(machine, entry, own_statuses)
+                self._check_entry(machine, entry, own_statuses)
         ids = len({m.identity.node_id for m in cluster.machines} | set(cluster._index_of))
         for machine in cluster.running_machines():
             require(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
-        cluster.call_later(self._every, self._look)
+        cluster.call_later(self._every, self._check_all_tables)
 
-    def _check(self, machine, entry, own_statuses):
+    def _check_entry(self, machine, entry, own_statuses):
         """Checks that one entry of a node's member table has changed legally since the previous check.
 
         `own_statuses` holds the status that each node reports for itself, by node id.

@@ -165,10 +165,12 @@ class BusyCluster:
             if type(effect) is Changed and effect.section == self._kind:
                 owner = self.cluster.index_of(effect.node_id)
                 self._record_arrival(
-                    owner, machine.index, self._serial_by_payload[owner, self._held(owner, machine.index)]
+                    owner,
+                    machine.index,
+                    self._serial_by_payload[owner, self._payload_seen_by_observer(owner, machine.index)],
                 )
 
-    def _held(self, owner, observer):
+    def _payload_seen_by_observer(self, owner, observer):
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
     def _record_arrival(self, owner, observer, serial):

@@ -46,13 +46,19 @@ class Liar:
         """Sends a random kind of forged message to all honest nodes every 0.2 s, until the end time."""
         if self._cluster.now >= self._until:
             return
-        about_sections = (self._section, self._forge_cordon, self._forge_section_kinds, self._update, self._batch)
+        about_sections = (
+            self._forge_node_description,
+            self._forge_cordon,
+            self._forge_section_kinds,
+            self._forge_update_and_advert,
+            self._forge_relayed_batch,
+        )
         lies = (
             self._announce_invented_members,
             self._forge_suspicion_and_death,
             self._forge_higher_version,
             *about_sections,
-            self._vitals,
+            self._forge_load_measurement,
             self._push_oversized_member_table,
         )
         lie = self._chance.choice(lies)
@@ -104,7 +110,7 @@ class Liar:
         if self._chance.random() < 0.1:
             self._send_gossip(victim, items.pack_row(MemberRow(claim._replace(generation=generation))))
 
-    def _section(self, victim):
+    def _forge_node_description(self, victim):
         owner = self._random_honest_member()
         version = self._chance.choice(_VERSIONS)
         lie = Section(owner.status.generation, version, items.section_digest(b"lie"), b"lie")
@@ -120,7 +126,7 @@ class Liar:
         )
         self._send_gossip(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
 
-    def _update(self, victim):
+    def _forge_update_and_advert(self, victim):
         """Sends two lies to the node `victim` about the data that a random honest member has published.
 
         The first lie is an update whose forged sender is that member. The second lie advertises a version that does not
@@ -133,7 +139,7 @@ class Liar:
         head = SectionVersion(SectionKind.RUNTIMES, version, b"\xff" * 8)
         self._send_gossip(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
 
-    def _batch(self, victim):
+    def _forge_relayed_batch(self, victim):
         """Sends `victim` forged messages of the sub-protocol that relays the nodes' changes in numbered batches."""
         owner, number = self._random_honest_member(), self._chance.getrandbits(31)
         lie = Section(owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"lie"), b"lie")
@@ -157,7 +163,7 @@ class Liar:
         )
         self._send_gossip(victim, items.pack_row(MemberRow(owner.status, heads)))
 
-    def _vitals(self, victim):
+    def _forge_load_measurement(self, victim):
         owner = self._random_honest_member()
         packed = Vitals(counter=self._chance.choice(_VERSIONS) % ((1 << 32) - 1), load1_centi=0).pack()
         for generation in (owner.status.generation, GENERATION_LIMIT - 1):

@@ -121,16 +121,16 @@ class Machine:
 
     async def shut_down(self):
         self.agent.stop()
-        await self._stopped()
+        await self._wait_until_stopped()
 
     async def lose_power(self):
         """Stops the agent abruptly, so that it can neither save its state nor tell other nodes that it is leaving."""
         self.agent.parts.state.save = lambda *_, **__: None
         self.lab.plugs[self.host, PORT].close()
         self._power.cancel()
-        await self._stopped()
+        await self._wait_until_stopped()
 
-    async def _stopped(self):
+    async def _wait_until_stopped(self):
         await self.agent.stopped.wait()
         if self.key:
             self.key_ids = self.agent.parts.keys.ring.ids

@@ -28,20 +28,20 @@ class Mischief:
         self.ended_at = None
 
     def begin(self):
-        self._cluster.call_later(1 + 3 * self._chance.random(), self._next)
+        self._cluster.call_later(1 + 3 * self._chance.random(), self._perform_random_action)
 
-    def _next(self):
+    def _perform_random_action(self):
         """Performs one random action and schedules the next action, or repairs the cluster if the end time has come."""
         cluster, chance = self._cluster, self._chance
         if cluster.now >= self._until:
-            self._end()
+            self._repair_cluster()
             return
         # An action that is listed twice is twice as likely.
         acts = [
             self._crash,
             self._restart,
             self._leave,
-            self._cut,
+            self._partition_at_random,
             self._block_one_way,
             self._block_udp,
             self._heal,
@@ -55,9 +55,9 @@ class Mischief:
         act = chance.choice(acts)
         self.done[act.__name__] += 1
         act()
-        cluster.call_later(6 * chance.random(), self._next)
+        cluster.call_later(6 * chance.random(), self._perform_random_action)
 
-    def _end(self):
+    def _repair_cluster(self):
         cluster = self._cluster
         self.ended_at = cluster.now
         cluster.heal()
@@ -91,7 +91,7 @@ class Mischief:
         if index and len(self._cluster.running_machines()) > 3 and self._chance.random() < 0.4:
             self._cluster.leave(index)
 
-    def _cut(self):
+    def _partition_at_random(self):
         one = self._random_machine_indexes()
         self._cluster.partition(one, [i for i in range(len(self._cluster.machines)) if i not in one])
 

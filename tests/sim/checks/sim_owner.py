@@ -52,7 +52,7 @@ class Owner:
         await self.lab.add(*"abcd"[:initial_size])
         await self.settle()
         for _ in range(steps):
-            action, machine = self.draw()
+            action, machine = self.draw_action()
             # After a quarter of the actions, continue at once instead of waiting for the cluster to settle.
             is_hasty = self.rng.random() < 0.25
             print(f"{trio.current_time():.0f} s: {action.__name__} {machine}{', and at once' * is_hasty}")
@@ -65,7 +65,7 @@ class Owner:
         self.is_settled = False
         await self.settle()
 
-    def draw(self):
+    def draw_action(self):
         """Returns a random action that is possible now, and a random machine to which the action can be applied."""
         machines, on = self.lab.machines, self.lab.running
         off = [machine for machine in machines if machine not in on]
@@ -110,7 +110,7 @@ class Owner:
                 await self.start(machine)
 
     async def shut_down(self, machine):
-        self.note_end(machine, "left")
+        self.record_witnessed_stop(machine, "left")
         await machine.shut_down()
 
     async def shut_down_all(self, _machine):
@@ -120,7 +120,7 @@ class Owner:
                 await trio.sleep(self.rng.choice((0, 0.5, 5)))
 
     async def lose_power(self, machine):
-        self.note_end(machine, "dead")
+        self.record_witnessed_stop(machine, "dead")
         await machine.lose_power()
 
     async def cut_all_power(self, _machine):
@@ -199,7 +199,7 @@ class Owner:
             self.check_lockouts(desk, not_awaited)
             self.next_key = None
 
-    def note_end(self, machine, end):
+    def record_witnessed_stop(self, machine, end):
         """Records which peers witness the machine's stop. `end` is "left" for a shutdown, "dead" for a power cut."""
         for other in self.lab.running:
             meetings = self.meetings[other.node_id]
@@ -229,8 +229,8 @@ class Owner:
             await trio.sleep(2 if problems else 8)
         self.is_settled = True
         for machine in self.lab.running:
-            self.note_meetings(machine)
-            self.check_absent(machine)
+            self.record_cluster_peers(machine)
+            self.check_absent_peers(machine)
 
     def problems(self):
         """Yields a message for each wrong member list, and for each peer that a machine should have found by now."""
@@ -257,7 +257,7 @@ class Owner:
         is_restored = max(self.restored_at[machine.node_id], self.restored_at[other.node_id]) > meeting.at
         return not (is_restored and meeting.end == "left" and meeting.own_host == machine.host)
 
-    def note_meetings(self, machine):
+    def record_cluster_peers(self, machine):
         meetings = self.meetings[machine.node_id]
         for other in machine.cluster():
             for node_id, old in [*meetings.items()]:
@@ -267,7 +267,7 @@ class Owner:
             if other is not machine:
                 meetings[other.node_id] = Meeting(trio.current_time(), other.host, other.name, machine.host)
 
-    def check_absent(self, machine):
+    def check_absent_peers(self, machine):
         """Checks which absent nodes the machine's agent still waits for.
 
         The agent must not wait for a forgotten or reinstalled node. It may wait for at most a week for a node that is
@@ -285,10 +285,10 @@ class Owner:
         hosts = {each.addr.partition(":")[0] for each in members.values()}
         for other in self.lab.machines:
             meeting = self.meetings[machine.node_id].get(other.node_id)
-            if meeting and self.is_in_its_week(other, meeting) and meeting.host not in hosts:
+            if meeting and self.has_died_within_week(other, meeting) and meeting.host not in hosts:
                 assert other.node_id in {*members, *machine.missed()}, f"{machine} does not miss {other}"
 
-    def is_in_its_week(self, machine, meeting):
+    def has_died_within_week(self, machine, meeting):
         """Returns True if the machine lost power after the contact `meeting`, under a week ago, and is still off."""
         return meeting.end == "dead" and machine.started_at < meeting.at > trio.current_time() - 6.9 * DAY
 
@@ -300,6 +300,6 @@ class Owner:
         for machine in self.lab.machines:
             meeting = self.meetings[desk.node_id].get(machine.node_id)
             if meeting and not machine.agent and key_id(self.next_key) not in machine.key_ids:
-                is_recent = trio.current_time() - meeting.at < 0.9 * DAY or self.is_in_its_week(machine, meeting)
+                is_recent = trio.current_time() - meeting.at < 0.9 * DAY or self.has_died_within_week(machine, meeting)
                 assert not is_recent, f"the rotation has not waited for {machine}"
                 assert any(name[0] == machine.name[0] for name in not_awaited), f"{machine} is locked out silently"

@@ -22,30 +22,37 @@ class Service:
     def __init__(self, lab, name, count, life=lambda: 1e9, **shape):
         self.lab, self.name, self.count, self.life, self.shape = lab, name, count, life, shape
         self.jobs, self.running = [], []
-        self._gossip()
+        self._publish_worker_listing()
         for _ in range(count):
             self._submit()
 
     def _submit(self):
-        job = Job("ann", self.life(), worker=self.name, on_start=self._started, on_end=self._ended, **self.shape)
+        job = Job(
+            "ann",
+            self.life(),
+            worker=self.name,
+            on_start=self._handle_job_start,
+            on_end=self._handle_job_end,
+            **self.shape,
+        )
         self.jobs.append(self.lab.submit(job))
 
-    def _started(self, job):
+    def _handle_job_start(self, job):
         self.running.append(job)
-        self.lab.after(LOAD_SECONDS, self._ready, *job.claims[0])
-        self._gossip()
+        self.lab.after(LOAD_SECONDS, self._mark_worker_ready, *job.claims[0])
+        self._publish_worker_listing()
 
-    def _ready(self, node, claim):
+    def _mark_worker_ready(self, node, claim):
         if node.ledger.is_active(claim):
             node.ledger.record_worker(node.ledger.get(claim.claim_id), self.name, self.lab.now)
             node.refresh()
 
-    def _ended(self, job):
+    def _handle_job_end(self, job):
         self.running.remove(job)
         self.lab.after(self.lab.gossip + self.lab.chance.uniform(0, 1), self._submit)
-        self._gossip()
+        self._publish_worker_listing()
 
-    def _gossip(self):
+    def _publish_worker_listing(self):
         about = {"name": self.name, "handle": "-", "user": "ann"}
         workers = tuple(Runtime(**about, instance=job.name, claim_id=job.claims[0][1].claim_id) for job in self.running)
         supervisor = Runtime(**about, instance="s", labels={"count": self.count})
