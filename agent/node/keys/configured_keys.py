@@ -31,21 +31,22 @@ def load_configured_key_ring(
     """
     if not path:
         if state is not None:
-            _check_no_stored_keys(state)
+            _raise_if_state_directory_has_keys(state)
         return None
     try:
         return _parse_key_ring(read_key_lines(path, environ), path)
     except BadConfiguration as error:
         if not setting_source:
             raise
-        # Do not name the setting twice. For a configuration built in code, the source is just the setting's name.
+        # Prefix the error with the setting's source and name. If the configuration was built in code, both are the same
+        # text, so drop the duplicate.
         prefix = ": ".join(dict.fromkeys((setting_source, "gossip.key_file")))
         prefixed_error = BadConfiguration(f"{prefix}: {error.message}", hint=error.hint)
         prefixed_error.is_temporary = error.is_temporary
         raise prefixed_error from error
 
 
-def _check_no_stored_keys(state: StateDirectory) -> None:
+def _raise_if_state_directory_has_keys(state: StateDirectory) -> None:
     """Raises BadConfiguration if the state directory holds encryption keys.
 
     Call this when no key file is configured, so that a missing setting does not silently turn encryption off.

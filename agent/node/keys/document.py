@@ -23,7 +23,7 @@ from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import decode_msgpack, encode_msgpack
 
 # Maximum number of removed keys that the gossiped key list names, so that the list does not grow with each rotation. A
-# node that has missed more removals than this may bring a removed key back.
+# node that was down for more removals than this never learns of the oldest, and may bring that key back.
 MAX_REMOVED_KEYS = 16
 EPOCH_LIMIT = 1 << 32
 _REPORT_FORMAT_VERSION = 1
@@ -55,9 +55,15 @@ class KeyDocument:
     proof: bytes = b""
     """A MAC that authenticates the document, made with the key whose id is `prover`. Older agents send no MAC."""
     at_once: bool = False
-    """If True, nodes reject removed keys at once, without a grace period. The document's digest omits this flag."""
+    """If True, nodes stop accepting a removed key at once, without a grace period.
+
+    This flag is not among the fields that are hashed and signed.
+    """
     more_proofs: tuple[tuple[str, bytes], ...] = ()
-    """Additional MACs as (key id, MAC), for nodes that lack the key of the main MAC. Older agents ignore them."""
+    """Further (key id, MAC) pairs, so that a node which lacks the main signing key can still verify this message.
+
+    Older agents ignore them.
+    """
 
     @property
     def order(self) -> DocumentVersion:
@@ -93,13 +99,13 @@ class KeyDocument:
     def build_key_ring(
         self, current_ring: KeyRing, local_keys: tuple[bytes, ...], removed_ids: Collection[str]
     ) -> KeyRing:
-        """Returns a node's new key ring: the keys that this document lists, plus the node's locally installed keys.
+        """Returns the keys that a node should have after adopting this list: the listed keys plus its `local_keys`.
 
-        Removed keys are left out, and so are listed keys that the node neither has nor receives with the document. If
-        no key remains, `current_ring` is returned.
+        The keys in `removed_ids` are left out. So is a listed key whose secret the node does not know. If no key
+        remains, `current_ring` is returned.
         """
-        # Prefer this node's keys to keys with the same id in the document, because an attacker can find a second key
-        # with the same 32-bit id.
+        # Key ids have only 32 bits, so an attacker can send a crafted key with the id of a real key. Put this node's
+        # own keys last, so that they win for a duplicate id.
         keys_by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *local_keys)}
         listed_ids = [id_ for id_ in self.ids if id_ in keys_by_id and id_ not in removed_ids]
         local_ids = [id_ for id_ in map(key_id, local_keys) if id_ not in removed_ids]
@@ -107,8 +113,9 @@ class KeyDocument:
         if not candidate_ids:
             return current_ring
 
-        # If there are too many keys, keep the encryption key (the first) and then the newest local keys. Otherwise an
-        # attacker with a leaked key could fill the ring, and no operator could add a new key.
+        # A ring holds at most `MAX_KEYS` keys, and an attacker with a leaked key could fill it through gossip. An
+        # operator must still be able to add a key. So keep the encryption key first, then the newest local keys, and
+        # only then the gossiped keys.
         ids_by_priority = [*dict.fromkeys((candidate_ids[0], *reversed(local_ids), *listed_ids))]
         kept_ids = ids_by_priority[:MAX_KEYS]
         return KeyRing(tuple(keys_by_id[id_] for id_ in candidate_ids if id_ in kept_ids))

@@ -54,15 +54,15 @@ log: Log = Log("shoal.agent")
 
 _Result = TypeVar("_Result")
 
-# Grace period in seconds after an encryption key is removed. During this period the node still decrypts with the key,
-# and replies to peers that recently used it. That gives gossip time to tell those peers of the removal, even with the
-# slower `wan` profile.
+# Seconds for which a node still accepts an encryption key after its removal. The node also replies with that key to
+# peers that recently used it. The delay gives gossip time to tell those peers of the removal, even with the slower
+# `wan` profile.
 REMOVED_KEY_GRACE_SECONDS = 10.0
-# Minimum seconds between two checks of which node should gossip the cluster's key list. That choice changes only when
-# the members change.
+# One node at a time gossips the cluster's key list. This is the minimum number of seconds between two checks of which
+# node that is. The answer changes only when the members change.
 REPORT_REFRESH_SECONDS = 1.0
-# Maximum number of refused key lists that are remembered so that each is logged only once. Without a limit, an attacker
-# could fill the memory.
+# A node remembers the key lists that it has refused, so that it logs each list only once. This limit on their number
+# keeps an attacker from filling the memory.
 _MAX_REFUSED_DOCUMENTS = 64
 # Maximum number of node names in one error message, so that the message stays readable.
 _MAX_NAMES_IN_MESSAGE = 8
@@ -71,8 +71,8 @@ _MAX_NAMES_IN_MESSAGE = 8
 class KeyManager:
     """Holds this node's gossip encryption keys, and applies changes to them. Use it only in trio's thread.
 
-    The gossip node encrypts with `seal`, and this class publishes through the gossip node. So construct this class
-    first, then the gossip node, and then call `connect`.
+    This class and the gossip node depend on each other. Construct this class first, pass its cipher (`seal`) to the
+    gossip node, and then call `connect`.
 
     Each `plan_` method validates a change, and may raise Refused. Pass the method to `changes.execute` to carry the
     change out. A new key is used and announced only after it has been written to disk.
@@ -95,7 +95,7 @@ class KeyManager:
         Each list is paired with the version numbers (epochs) that this node trusted when the list arrived.
         """
         self._document_queued = trio.Event()
-        self._carrier_check_requested = trio.Event()
+        self._report_refresh_requested = trio.Event()
         self._key_removed = trio.Event()
         self._keys_in_grace_period: tuple[bytes, ...] = ()
         """Removed keys that are still accepted for decryption during their grace period."""
@@ -142,13 +142,14 @@ class KeyManager:
         return (*self._file_ring.keys, *self._stored.own)
 
     def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
-        """Returns the ids of the keys with which to ping a node that is down, given the keys that it last had.
+        """Returns the ids of the encryption keys with which to ping a node that is down.
 
-        If the node has missed a key rotation, the result is the current encryption key. The node needs that key to
-        rejoin anyway.
+        These are the current keys that the node had when it was last seen (`last_known_ids`). A node that has missed a
+        key rotation may have none of them. It is pinged with the current encryption key, which it needs anyway to
+        rejoin.
         """
-        # Skip keys that an operator has replaced in the key file. They still decrypt, but may belong to another
-        # cluster.
+        # Consider only the keys in the cluster's key list or in the key file. A key that an operator has deleted from
+        # the file still decrypts, but may belong to another cluster.
         current_ids = {*self._stored.document.ids, *self._file_ring.ids}
         shared_ids = [id_ for id_ in self._desired_ring.ids if id_ in last_known_ids and id_ in current_ids]
         return shared_ids or [self._desired_ring.in_use]
@@ -173,23 +174,24 @@ class KeyManager:
         self.schedule_key_report_refresh()
 
     def recheck_refused_documents(self) -> None:
-        """Queues again the key lists that this node refused because their version (epoch) was implausible.
+        """Gives a second chance to the gossiped key lists that this node refused for an implausible version number.
 
-        Peers may have confirmed that epoch since. This applies only while this node has not adopted any key list.
+        A new node judges a list's version by what its peers report, and the peers may have confirmed that version by
+        now. Does nothing once this node has adopted a key list.
         """
         if self.refused_documents and not self._stored.document.epoch:
             epochs = self.reports.trusted_epochs(count_as_check=True)
             for document, member in self.reports.documents_with_senders():
                 if self.refused_documents.get((member.node_id, document.order)) == KeyDocumentVerdict.FAR.value:
                     self._queue_document(document, member, epochs)
-                    # Request another round, because trusting an epoch takes many consecutive checks.
+                    # Schedule another check. A version number is trusted only after peers have reported it in many
+                    # consecutive checks.
                     self.schedule_key_report_refresh()
 
     def _queue_document(self, document: KeyDocument, member: Member, trusted_epochs: Sequence[int]) -> None:
-        """Queues a key list that a member has gossiped.
+        """Queues a list of cluster keys that a member has gossiped, to be adopted or refused later.
 
-        The list is checked only after earlier key changes have finished, because they can affect whether it is
-        accepted.
+        The decision waits for the key changes in progress, because a new key may be needed to verify the list.
         """
         self._queued_documents[member.node_id] = (document, trusted_epochs)
         self._document_queued.set()
@@ -227,9 +229,9 @@ class KeyManager:
         return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
 
     def _record_refused_document(self, document: KeyDocument, member_id: bytes, verdict: KeyDocumentVerdict) -> None:
-        """Logs and remembers that this node refused a member's key list (`document`).
+        """Logs and remembers that this node refused the list of cluster keys (`document`) that a member has gossiped.
 
-        Does nothing if the list was merely not newer than this node's list, or if the refusal was already logged.
+        Each refusal is logged once. A list that is merely outdated or already known does not count as refused.
         """
         if not verdict.is_refusal:
             return
@@ -249,7 +251,7 @@ class KeyManager:
 
         Call this after the members have changed.
         """
-        self._carrier_check_requested.set()
+        self._report_refresh_requested.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -258,10 +260,10 @@ class KeyManager:
         Each round waits for a call of `schedule_key_report_refresh`.
         """
         while True:
-            await self._carrier_check_requested.wait()
-            self._carrier_check_requested = trio.Event()
+            await self._report_refresh_requested.wait()
+            self._report_refresh_requested = trio.Event()
             self.recheck_refused_documents()
-            self._update_peers_with_current_key()
+            self._tell_cipher_which_peers_have_current_key()
             self.publish_key_report()
             await trio.sleep(REPORT_REFRESH_SECONDS)
 
@@ -282,9 +284,10 @@ class KeyManager:
         self._apply_keys_to_cipher()
 
     def _apply_adopted_document(self, stored: StoredKeys) -> None:
-        """Activates the keys of a newly adopted key list.
+        """Starts using the encryption keys of a gossiped key list that this node has just adopted.
 
-        Also forgets earlier refusals of the same version of the list, or of a slightly older version.
+        This node may have refused the same list earlier, or a slightly older list. Those refusals are obsolete, and are
+        forgotten.
         """
         document = stored.document
         for member, order in list(self.refused_documents):
@@ -312,19 +315,20 @@ class KeyManager:
             key for key in self._keys_in_grace_period if key not in self._desired_ring.keys
         )
         ring = ring_with_extra_keys(self._desired_ring, self._keys_in_grace_period)
-        # Assign the key ring even if it is unchanged, because the setter also forgets which peer used which key.
+        # The cipher remembers which peers still use an old key. Assigning the ring resets that memory, so assign the
+        # ring even if it is unchanged.
         self.seal.ring = ring
-        self._update_peers_with_current_key()
+        self._tell_cipher_which_peers_have_current_key()
         if ring.in_use != old_ring.in_use:
             self.on_switch()
         if ring != old_ring:
             log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(old_ring.ids))
         self.publish_key_report()
 
-    def _update_peers_with_current_key(self) -> None:
-        """Tells the gossip cipher which peer addresses have the key that this node encrypts with.
+    def _tell_cipher_which_peers_have_current_key(self) -> None:
+        """Tells the gossip cipher which peers have the current encryption key, and so need no older key.
 
-        The cipher does not need the addresses if this node has only one key.
+        If this node has only one key, there is no older key to fall back to, and the cipher gets an empty set.
         """
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
@@ -338,7 +342,7 @@ class KeyManager:
         ring = self.ring
         living, absent = self.reports.key_ids_of_living_and_absent_nodes(self._local_node_id(), ring.ids)
 
-        # A key rotation has ended once no node has any key other than the rotation's new key (its target).
+        # Report a key rotation as running until its new key is the only key left on all nodes.
         target_id = self._stored.document.target
         has_rotation_ended = all(
             id_ == target_id for key_ids in (*living.values(), *absent.values()) for id_ in key_ids
@@ -352,13 +356,16 @@ class KeyManager:
         return attrs.evolve(coverage, keys=keys)
 
     def plan_install_key(self, key_text: str, *, everywhere: bool = True) -> PlannedChange[str]:
-        """Plans to install a decryption key on all nodes, or only on this node. The plan's result is the key's id."""
+        """Validates a new decryption key, and returns a pending change that installs the key and yields its id.
+
+        With `everywhere`, the key is gossiped to all nodes. Otherwise it is installed only on this node.
+        """
         key = _call_converting_key_errors(parse_key, key_text)
         new_key_id = key_id(key)
 
-        # Allow a local install of a removed key if this node never had that key. An attacker sees a new key's id as
-        # soon as the first node has the key, and can then gossip the key's removal. That must not keep the operator
-        # from installing the key on the other nodes.
+        # A removed key normally cannot be installed again. But while an operator installs a new key node by node, an
+        # attacker can see its id and gossip its removal. So still allow a local install if this node has never had the
+        # key.
         has_had_key = new_key_id in {*self._stored.file, *self._stored.ranks}
         if everywhere or has_had_key:
             self._refuse_if_key_was_removed(key)
@@ -378,7 +385,8 @@ class KeyManager:
         stored = self._stored
         new_key_id = key_id(key)
         own_keys = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
-        # Check that the local keys fit into a key ring. Gossiped keys need not fit, because local keys displace them.
+        # Raise if the keys on this machine would exceed the size of a key ring. Keys received by gossip are not
+        # counted, because they are dropped first when the ring is full.
         _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file_ring.keys, *own_keys))])
 
         ranks = {**stored.ranks, new_key_id: stored.rank_above_all_keys()}
@@ -418,8 +426,8 @@ class KeyManager:
                 raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
             return PlannedChange(apply=lambda: running_target_id)
 
-        # A key that an operator installed by hand is more trusted than the cluster's current key list. Let such a key
-        # override the running rotation, which an attacker may have started.
+        # An attacker may have started the running rotation. So let the operator replace it with a rotation to a more
+        # trusted key, such as a key that was installed by hand.
         may_override = (
             installed_key_id is not None and self._stored.trust_rank_of_key(installed_key_id) > self._stored.authority
         )
@@ -434,12 +442,15 @@ class KeyManager:
                         f" cancel it with shoal keys remove {running_target_id}"
                     ),
                 )
-        return self._plan_new_rotation(requested_id, new_key)
+        return self._plan_start_of_key_rotation(requested_id, new_key)
 
-    def _plan_new_rotation(self, target_id: str, new_key: bytes | None) -> PlannedChange[str]:
-        """Plans to announce a rotation to the key `target_id`. If given, the secret `new_key` is gossiped too."""
+    def _plan_start_of_key_rotation(self, target_id: str, new_key: bytes | None) -> PlannedChange[str]:
+        """Returns a pending change that tells all nodes to start rotating to the key with the id `target_id`.
+
+        If `new_key` is given, that secret is gossiped too. Otherwise the key must already be installed.
+        """
         if new_key is None:
-            # Check that the key is installed. The key ring that `use` returns is not needed.
+            # Call `use` only for its error, which it raises if the key is not installed.
             _call_converting_key_errors(self._desired_ring.use, target_id)
             new_state = self._issue_key_document(self._desired_ring, target_id=target_id)
         else:
@@ -455,7 +466,7 @@ class KeyManager:
         """
         ring = _call_converting_key_errors(self._desired_ring.use, new_key_id)
         if not force:
-            lacking = self._distribution_of_key(new_key_id).lacking
+            lacking = self._installation_status_of_key(new_key_id).lacking
             self._refuse_if_nodes_affected(
                 lacking, f"do not have key {new_key_id} yet and would be cut off", "wait, or use --force"
             )
@@ -502,7 +513,7 @@ class KeyManager:
 
     def _refuse_if_any_node_lacks_key(self, required_key_id: str) -> None:
         """Raises Refused if a living member lacks the key, or if a node that is down or has left lacks it."""
-        key = self._distribution_of_key(required_key_id)
+        key = self._installation_status_of_key(required_key_id)
         self._refuse_if_nodes_affected(
             key.lacking, f"do not have key {key.id} yet and would be cut off", "wait, or use --force"
         )
@@ -511,7 +522,7 @@ class KeyManager:
             key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
-    def _distribution_of_key(self, wanted_key_id: str) -> KeyDistribution:
+    def _installation_status_of_key(self, wanted_key_id: str) -> KeyDistribution:
         return next(key_coverage for key_coverage in self.key_distribution().keys if key_coverage.id == wanted_key_id)
 
     def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
@@ -531,8 +542,8 @@ class KeyManager:
     ) -> StoredKeys:
         """Creates and signs the next version of the cluster's key list. Returns this node's key state with that list.
 
-        The list names all keys of `ring`, but contains the secret only of keys that were installed for all nodes.
-        `target_id` is the new key of a rotation; None keeps the running rotation.
+        The list names every key of `ring` by id. It also carries the secrets that the previous list carried, plus
+        `key_to_send`. `target_id` is the id of the key to rotate to; None keeps the running rotation.
         """
         previous = self._stored.document
         sent_keys = (*previous.carried, key_to_send) if key_to_send else previous.carried
@@ -551,9 +562,10 @@ class KeyManager:
         return sign_and_adopt_document(document, self._stored, (*ring.keys, *self._desired_ring.keys))
 
     def _plan_store_and_activate_keys(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
-        """Plans to write the key state to disk and then activate it, for an operator's command.
+        """Returns a pending change that writes the keys to disk, starts using them, and yields `result`.
 
-        The change fails if the write fails. A key list from another member, in contrast, is adopted even then.
+        Use this for an operator's command, which must fail if the write fails. Keys from other members take another
+        path, because they are adopted even after a failed write.
         """
 
         def apply() -> _Result:

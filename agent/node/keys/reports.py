@@ -16,8 +16,8 @@ from .authority import TrustedEpochTracker
 from .coverage import KeyIdsByNode
 from .document import EPOCH_LIMIT, KeyDocument, KeyReport
 
-# Extra entries allowed in the cache of decoded key reports. The cache drops former members when its size reaches twice
-# the number of cached members at the last cleanup, plus this number.
+# The cache of members' decoded key reports is purged of former members whenever it has doubled in size. This many extra
+# entries are allowed on top of that.
 _SPARE_CACHE_ENTRIES = 64
 
 
@@ -80,29 +80,31 @@ class MemberKeyReports:
     def handle_key_report(self, member: Member) -> KeyDocument | None:
         """Handles a member's newly gossiped key ids. Returns the cluster's key list if the member attached it."""
         report = self.report_of(member)
-        self._epoch_tracker.record_first_seed_epochs(self._epochs_by_address(self.seeds(), (member,)))
+        self._epoch_tracker.record_first_seed_epochs(self._key_list_versions_by_address(self.seeds(), (member,)))
         return None if report is None else report.document
 
     def trusted_epochs(self, *, count_as_check: bool = False) -> list[int]:
-        """Returns the key list versions (epochs) that a new node, which has no key list yet, can trust.
+        """Returns the version numbers (epochs) of the cluster's key list that a new node can consider plausible.
 
-        With `count_as_check`, the call also counts toward the consecutive checks after which a reported epoch is
-        trusted.
+        A version can become plausible if peers keep reporting it over many periodic checks. Set `count_as_check` if
+        this call is one of those checks.
         """
         living_members = [member for member in self._members() if member.state.is_living]
-        epochs_by_seed = self._epochs_by_address(self.seeds(), living_members)
+        epochs_by_seed = self._key_list_versions_by_address(self.seeds(), living_members)
         self._epoch_tracker.record_first_seed_epochs(epochs_by_seed)
         if count_as_check:
-            epochs_by_peer = self._epochs_by_address(set(self.answered_addresses()), living_members)
-            # Count this node with epoch 0, because it has no key list yet.
+            epochs_by_peer = self._key_list_versions_by_address(set(self.answered_addresses()), living_members)
+            # Include this node's own vote. Its version is 0, because it has not adopted any key list yet.
             self._epoch_tracker.count_reported_epochs(epochs_by_seed, [0, *epochs_by_peer.values()])
         return self._epoch_tracker.trusted_epochs()
 
-    def _epochs_by_address(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
-        """Returns, for each of the addresses, the lowest key list version (epoch) that a member there reports.
+    def _key_list_versions_by_address(
+        self, addresses: Collection[Address], members: Iterable[Member]
+    ) -> dict[Address, int]:
+        """Maps each address to the version (epoch) of the cluster's key list that is reported from there.
 
-        The result has one entry per address and not per node id, because one forged packet can invent hundreds of ids.
-        Invented nodes are declared dead only slowly.
+        One forged packet can invent hundreds of node ids, which are declared dead only slowly. So each address gets
+        only one vote. If several members share an address, their lowest version counts.
         """
         epochs: dict[Address, int] = {}
         for member in members:
@@ -151,11 +153,14 @@ class MemberKeyReports:
         reinstalled_ids = self.reinstalled_node_ids()
         for member in self._members():
             report = self.report_of(member)
+            # The member list is more recent than the saved keys of former members, so discard any saved entry.
             reported_ids = () if report is None else report.ids
             key_ids = local_key_ids if member.node_id == local_node_id else reported_ids
             # Prefer the current member list to what is remembered about former members.
             absent.pop(member.node_id, None)
             if member.state.is_living:
+                # Record a node that is down only if it may come back. A short-lived (transient) node or a reinstalled
+                # node never returns under the same id.
                 living[member.node_id] = key_ids
             elif not member.is_transient and member.node_id.hex() not in reinstalled_ids:
                 # Record only nodes that may come back. Transient and reinstalled nodes never return under the same id.

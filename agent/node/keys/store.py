@@ -40,9 +40,9 @@ class StoredKeys:
     own: tuple[bytes, ...] = attrs.field(default=(), repr=False)
     file: tuple[str, ...] = ()
     ranks: Mapping[str, int] = attrs.field(factory=dict[str, int])
-    """The trust level (rank) of each key that this node has received, by key id. Any other key has rank 0."""
+    """How far this node trusts each key, by key id. A higher number means more trust, and the default is 0."""
     authority: int = 0
-    """The trust level (rank) of the key that authenticated the cluster's current key list."""
+    """How far this node trusts the key that signed the cluster's current key list. A higher number means more trust."""
     removed: tuple[str, ...] = ()
     """The ids of removed keys, oldest first. Gossip cannot bring these keys back."""
 
@@ -50,9 +50,9 @@ class StoredKeys:
         return self.ranks.get(id_of_key, 0)
 
     def is_key_removed_cluster_wide(self, id_of_key: str) -> bool:
-        """Returns True if both this node and the cluster's current key list mark the key as removed.
+        """Returns True if the key is marked as removed both on this node and in the cluster's current key list.
 
-        This node's own mark is not enough, because it may come from an earlier list that reached no other node.
+        Both are checked because this node may have applied a removal that never reached any other node.
         """
         return id_of_key in self.removed and id_of_key in self.document.removed
 
@@ -105,8 +105,9 @@ class StoredKeys:
         """
         document = _parse_stored_document(value) if value["epoch"] else KeyDocument()
         ranks = {str(id_): int(rank) for id_, rank in dict(value.get("ranks", {})).items()}
-        # Take the removed keys from the cluster's key list only for old files, which lack the entry "gone". That list
-        # may name keys that its signer had no right to remove.
+        # The entry "gone" lists the key removals that this node has accepted. Old files lack it, so fall back to the
+        # removals in the cluster's key list. That list is only a fallback, because it may include removals that this
+        # node rejected.
         removed_ids = map(str, value.get("gone", document.removed))
         return cls(
             document=document,
@@ -173,7 +174,8 @@ def load_initial_keys(file_ring: KeyRing, state: StateDirectory | None) -> tuple
         initial_state.save_or_queue(state)
         return initial_state, file_ring
 
-    # Treat the key file as unchanged if the operator only copied the key of the last rotation into it.
+    # After a key rotation, operators often copy the new key into the key file. Do not treat that as a change of the
+    # file.
     if _key_file_matches_last_rotation(file_ring, stored):
         stored = attrs.evolve(stored, file=file_ring.ids)
         stored.save_or_queue(state)
@@ -192,7 +194,8 @@ def load_initial_keys(file_ring: KeyRing, state: StateDirectory | None) -> tuple
 def _state_after_key_file_change(file_ring: KeyRing, stored: StoredKeys) -> StoredKeys:
     """Returns a fresh key state in which the key file's new keys are trusted above all earlier keys."""
     old_ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks}
-    # Do not promote an old key that stays in the file beside another key, because the old key may have leaked.
+    # Give the highest trust to the file's new keys. A previously known key may have leaked, so it gets that trust only
+    # if it is the file's only key.
     promoted_ids = (id_ for id_ in file_ring.ids if id_ not in old_ranks or len(file_ring.ids) == 1)
     ranks = {**old_ranks, **dict.fromkeys(promoted_ids, stored.rank_above_all_keys())}
     removed_ids = tuple(id_ for id_ in stored.removed if id_ not in file_ring.ids)
@@ -200,7 +203,7 @@ def _state_after_key_file_change(file_ring: KeyRing, stored: StoredKeys) -> Stor
 
 
 def _key_file_matches_last_rotation(file_ring: KeyRing, stored: StoredKeys) -> bool:
-    """Returns True if the key file's only new key is the key of the last rotation, which operators often copy there."""
+    """Returns True if the key file has gained exactly one key, and that key came from the latest key rotation."""
     new_keys = [key for key in file_ring.keys if key_id(key) not in stored.file]
     if len(new_keys) != 1:
         return False

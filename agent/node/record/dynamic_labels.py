@@ -23,9 +23,9 @@ from ..state.directory import StateDirectory, load_and_decode_state
 
 log: Log = Log("shoal.detect")
 
-# Maximum total size in bytes of the labels set at run time. This is half of the space for a node's gossiped labels and
-# devices, so that users with API access cannot fill that space. Detected and configured labels need much less than the
-# other half.
+# Maximum total size in bytes of the labels that users set at run time. All labels and devices of a node must fit into
+# one gossip message, and this limit keeps users from taking more than half of it. Detected and configured labels need
+# much less than the other half.
 MAX_DYNAMIC_LABEL_BYTES = 8 * 1024
 _LABELS_FILE = "labels"
 # The key under which the labels file stores which uid set each label. The key is not a valid label name, so older
@@ -101,10 +101,11 @@ class DynamicLabels:
     def without_forbidden_overrides(
         self, protected_keys: Collection[str], may_override: Callable[[int], bool]
     ) -> DynamicLabels:
-        """Drops the run-time labels that override a detected or configured label without permission, and logs them.
+        """Returns a copy without the run-time labels that their users were not allowed to set, and logs those labels.
 
-        `protected_keys` holds the keys that detection or the configuration defines. `may_override` says whether a uid
-        may override those keys. Other users lose such a label even if they set it before the key was configured.
+        `protected_keys` holds the label keys that detection or the configuration defines. Only a user for whose uid
+        `may_override` returns True may override them. Another user's label is dropped even if it was set before the key
+        was configured.
         """
         forbidden_keys = [
             key for key in self.values if key in protected_keys and not may_override(self.users.get(key, UNKNOWN_USER))

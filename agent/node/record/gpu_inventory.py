@@ -28,15 +28,16 @@ from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.values import CapValue
 from ..gpus import GpuDevice
 
-# After a driver error that may be transient, a GPU is withdrawn only when it has been missing for this many scans and
-# also for this many seconds. Counting scans is not enough, because claims and `shoal doctor` trigger extra scans.
+# A driver error may be transient. So a GPU that is missing because of such an error stays in service until it has been
+# missing for both this many scans and this many seconds. The time is needed too, because claims and `shoal doctor`
+# trigger extra scans in quick succession.
 SCANS_TO_CONFIRM_LOSS = 3
 SECONDS_TO_CONFIRM_LOSS = 15.0
-# Seconds for which a GPU that has been lost twice must respond again before it gets new work. The time doubles with
-# each further loss.
+# A GPU that has dropped out twice must keep responding for this many seconds before it gets new work. The time doubles
+# with each further dropout.
 PROBATION_SECONDS = 120.0
-# Seconds after which a GPU's earlier losses are forgotten, which also caps its probation. A missing GPU without a
-# driver fault is itself forgotten after this time.
+# Once a GPU has kept responding for this many seconds, its earlier dropouts are forgotten, and it gets work again. A
+# GPU that stays missing for this long is forgotten altogether, unless its driver reports a fault.
 FORGET_LOSS_SECONDS = 3600.0
 
 # The GPU attributes that a scan can fail to read. Such an attribute keeps its earlier value, so that a failed read does
@@ -76,17 +77,18 @@ class _KnownGpu:
     """
 
     def updated_as_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
-        """Returns this GPU's history after a scan has found the GPU.
+        """Returns this GPU's history, updated after a scan has found the GPU.
 
-        A GPU that was lost at least twice is advertised again only after it has responded for a probation period.
-        `skip_probation` forgets the earlier losses, and has the speed of the GPU's links read again.
+        A GPU that has dropped out at least twice must keep responding for a while before it is advertised again.
+        `skip_probation` skips that wait by forgetting the dropouts. It also clears the GPU's link speeds, so that they
+        are read again.
         """
         # Fill in the attributes that this scan could not read from the previous scan.
         earlier_values = {
             name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None
         }
-        # Keep whether CUDA_VISIBLE_DEVICES allows this GPU, because the numbers in that variable refer to the GPUs that
-        # had those numbers at the first scan.
+        # CUDA_VISIBLE_DEVICES can select GPUs by index, and indexes may shift between scans. So keep the first scan's
+        # decision on whether that variable allows this GPU.
         gpu = attrs.evolve(gpu, **earlier_values, is_allowed=self.gpu.is_allowed)
         if skip_probation:
             gpu = attrs.evolve(gpu, links=None)
@@ -94,7 +96,8 @@ class _KnownGpu:
         responding_since = now if self.misses else self.since
         responding_for = now - responding_since
         losses = 0 if skip_probation or responding_for >= FORGET_LOSS_SECONDS else self.losses
-        # The probation period starts at the second loss, and doubles with each further loss.
+        # A GPU that has dropped out twice must keep responding for a while before it is advertised again. The wait
+        # doubles with each further dropout.
         is_listed = self.is_listed or losses < 2 or responding_for >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
             self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
@@ -129,7 +132,8 @@ class _KnownGpu:
         gpu = self.gpu
         free_mb = gpu.free_mb if measured.free_mb is None else measured.free_mb
         links = gpu.links if measured.links is None else measured.links
-        # Mark the CUDA index as unknown if the measurement disagrees. Only a full scan of the PCI bus can restore it.
+        # If the measurement reports another CUDA index than before, mark the index as unknown. Only a full scan of the
+        # PCI bus can determine it again.
         cuda_number = gpu.cuda_number if gpu.cuda_number == measured.cuda_number else None
         old_values = (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number)
         if (free_mb, measured.condition, links, cuda_number) == old_values:
@@ -138,6 +142,7 @@ class _KnownGpu:
         return attrs.evolve(self, gpu=gpu)
 
     def without_exited_processes(self, is_running: Callable[[int], bool]) -> _KnownGpu:
+        """Returns a copy in which GPU processes that have exited are dropped, and their GPU memory counts as free."""
         gpu = self.gpu
         processes = gpu.condition.processes
         # Keep the processes with an unknown uid. They were never visible to the agent, for example because they run in
@@ -228,9 +233,10 @@ class GpuInventory:
         return tuple(entry.identity for entry in self._entries if not entry.is_listed and not entry.misses)
 
     def is_gone(self, identity: str) -> bool:
-        """Returns True if no job can still be running on the GPU with this identity.
+        """Returns True if the GPU with this identity has disappeared, so that no job can still be running on it.
 
-        A GPU that is not in the inventory counts as gone, unless a driver error in the last scan may be hiding it.
+        A GPU that this inventory has never seen normally counts as gone. The exception is a last scan with a driver
+        error, because the error may be hiding the GPU.
         """
         entry = next((entry for entry in self._entries if entry.identity == identity), None)
         if entry is not None:
@@ -238,7 +244,7 @@ class GpuInventory:
         return all(fault is Fault.LOST for fault in self.look.faults.values())
 
     def has_same_gone_gpus_as(self, other: GpuInventory) -> bool:
-        """Returns True if both inventories consider the same GPUs to be gone, including GPUs that neither has seen."""
+        """Returns True if `is_gone` gives the same answer in both inventories, for any known or unknown GPU."""
         identities = ["", *(entry.identity for entry in (*self._entries, *other._entries))]
         return all(self.is_gone(identity) == other.is_gone(identity) for identity in identities)
 
@@ -248,8 +254,8 @@ class GpuInventory:
         `skip_probation` is set when an operator asked for the scan. GPUs that failed repeatedly then get work again at
         once.
         """
-        # Match each known GPU with a scanned GPU. Match advertised GPUs first, so that a GPU without a UUID is not
-        # mistaken for an earlier GPU in the same slot.
+        # Find each known GPU among the scanned GPUs. A GPU without a UUID is matched by its PCI slot, so it also
+        # matches a removed GPU that once sat there. To avoid that mix-up, let the GPUs that are in service match first.
         unmatched = list(scan.gpus)
         entries: list[_KnownGpu] = []
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
@@ -260,8 +266,8 @@ class GpuInventory:
             elif missing := _update_or_forget_missing_gpu(entry, scan, now, is_operator_scan=skip_probation):
                 entries.append(missing)
 
-        # Add the new GPUs. Skip a card that has a driver error while devices on it are missing, because a partitioned
-        # card that fails to report its partitions looks like a new, whole GPU.
+        # Add the new GPUs. If the driver fails to list a card's partitions, the card looks like a new, whole GPU. So
+        # skip a card that has both a driver error and missing partitions.
         cards_with_missing_gpus = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
         new_gpus = [gpu for gpu in unmatched if gpu.card not in cards_with_missing_gpus or scan.fault_of(gpu) is None]
         entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new_gpus]
@@ -313,7 +319,7 @@ def _describe_driver_fault(scan: GpuLook, vendor: str, number: int) -> str:
 
 def _describe_gpu_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault message for a GPU that is missing although its driver reports no error."""
-    # Report no fault for a GPU that was already taken out of service without a fault, as after `shoal reload`.
+    # Report no fault if the GPU was already accepted as removed on purpose, for example by `shoal reload`.
     if not entry.is_listed and not entry.loss:
         return ""
     if entry.gpu.vendor == "nvidia" and entry.gpu.number in scan.empty_mig_cards:
@@ -333,9 +339,11 @@ def _update_or_forget_missing_gpu(
     if is_long_missing and not fault_message:
         return None
 
-    # If the physical card is still there and has no error, it was reconfigured on purpose, for example repartitioned.
+    # The GPU may have been a partition of a card. If that card is still present and has no error, assume that an
+    # operator reconfigured it on purpose.
     is_planned = fault is None and any(gpu.card == entry.gpu.card for gpu in scan.gpus)
-    # Report a GPU that vanished without any error as faulty, unless an operator asked for this scan.
+    # A GPU that vanished without any error counts as faulty. But if an operator asked for this scan, assume that the
+    # GPU was removed on purpose.
     if fault is None and not is_planned and not is_operator_scan:
         fault_message = _describe_gpu_disappearance(scan, entry)
     return attrs.evolve(entry.updated_as_missing(fault, now, is_planned=is_planned), loss=fault_message)
@@ -362,7 +370,8 @@ def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) ->
     # First, let each GPU keep the index that it already has.
     for entry in usable:
         assign_first_free_number(entry, [entry.number])
-    # Then give the main vendor's GPUs their driver's index. The first partition of a card gets the card's index.
+    # Then give each GPU the index that its driver uses, but only for one vendor: NVIDIA if present, or else the first
+    # GPU's. The partitions of a card share the driver's index, so only the first partition gets it.
     for entry in usable:
         main_vendor = "nvidia" if nvidia_card_count else usable[0].gpu.vendor
         if entry.gpu.vendor == main_vendor:

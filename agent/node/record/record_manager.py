@@ -121,9 +121,9 @@ class NodeRecordManager:
         return self._layers.gpus
 
     def gpu_is_gone(self, identity: str) -> bool:
-        """Returns True if no job can still be running on the GPU, so that claims on it must be revoked.
+        """Returns True if the GPU has disappeared, so that the claims on it must be revoked.
 
-        A GPU that is merely no longer offered, because its driver cannot be queried, does not count as gone.
+        A GPU whose driver merely cannot be queried does not count as gone, because jobs may still be running on it.
         """
         is_offered = any(device.identity == identity and not device.is_lost for device in self.gpus)
         return not is_offered and self._layers.inventory.is_gone(identity)
@@ -131,8 +131,8 @@ class NodeRecordManager:
     async def measure_gpus(self) -> None:
         """Refreshes the memory use and health of the GPUs. Concurrent callers share one measurement.
 
-        If the driver does not respond in time, the previous values stay. Only the memory of exited processes is then
-        marked as free.
+        If the driver does not respond in time, the previous values are kept, minus the memory of processes that have
+        exited since.
         """
         if not await self._gpu_poller.wait_for_measurement():
             inventory = self._layers.inventory.without_exited_processes(lambda pid: Path(f"/proc/{pid}").exists())
@@ -218,7 +218,8 @@ class NodeRecordManager:
         old_layers = self._layers
         new_layers = old_layers.with_detection(hardware, trio.current_time())
         self._set_current_layers(new_layers.without_forbidden_overrides(self.may_override))
-        # Store the run-time labels if detected or configured labels have displaced some of them.
+        # A run-time label is dropped if it overrides a detected or configured label without permission. If any was
+        # dropped, save the remaining labels.
         if self._layers.dynamic is not old_layers.dynamic:
             await self._store_dynamic_labels()
 
@@ -237,13 +238,13 @@ class NodeRecordManager:
         """
         async with self._detection_lock:
             hardware = await detect_hardware(detect)
-            apply = partial(self._apply_reloaded_detection, detect, configured, hardware)
+            apply = partial(self._publish_reloaded_labels_and_hardware, detect, configured, hardware)
             before, after = await self.label_changes.execute(lambda: PlannedChange(apply=apply))
         if after.dynamic is not before.dynamic:
             await self._store_dynamic_labels()
         return ReloadChanges.between(before.record, after.record)
 
-    def _apply_reloaded_detection(
+    def _publish_reloaded_labels_and_hardware(
         self, detect: DetectConfig, configured: Mapping[str, CapValue], hardware: DetectedHardware
     ) -> tuple[RecordLayers, RecordLayers]:
         """Gossips and keeps the labels and devices that result from a reload. Returns the old and the new state."""
@@ -259,7 +260,7 @@ class NodeRecordManager:
         return before, layers
 
     async def _store_dynamic_labels(self) -> None:
-        """Writes the run-time labels to disk, after detected or configured labels have displaced some of them.
+        """Writes the run-time labels to disk, after some were dropped for overriding a detected or configured label.
 
         A failed write is ignored, because the next start would drop the same labels again.
         """
@@ -335,9 +336,10 @@ class NodeRecordManager:
         return self._layers.only_for
 
     def set_only_for(self, key: str, value: CapValue) -> None:
-        """Gossips the setting `node.only_for`, which restricts this node to work that asks for the label `key`.
+        """Reserves this node for work that asks for the label `key`, and gossips that restriction.
 
-        The node also gets the label `key` with `value`, unless that label is already set or detected.
+        If the node does not have that label yet, the label is added with `value`. This implements the setting
+        `node.only_for`.
         """
         if key != self._layers.only_for or not same_type_and_value(value, self._layers.only_for_value):
             self._publish_and_set_layers(attrs.evolve(self._layers, only_for=key, only_for_value=value))
@@ -408,8 +410,8 @@ class NodeRecordManager:
         if reading is None:
             return
         if self._published_clock is None or not self._published_clock.has_same_clock_offsets(reading):
-            # Allow labels to be dropped, because the new clock reading can be a few bytes longer and exceed the size
-            # limit.
+            # The clock reading shares a size-limited message with the labels, and the new reading may be a few bytes
+            # longer. So allow labels to be dropped.
             self.publish_trimmed_record()
 
     def _publish_within_size_limit(
@@ -464,7 +466,9 @@ class NodeRecordManager:
         """
         dynamic = self._layers.dynamic.with_labels(labels, uid)
         self._check_record_size_with_labels(dynamic)
-        return PlannedChange(store=self._make_label_writer(dynamic), apply=partial(self._apply_dynamic_labels, dynamic))
+        return PlannedChange(
+            store=self._make_label_writer(dynamic), apply=partial(self._publish_and_set_dynamic_labels, dynamic)
+        )
 
     def plan_unset_labels(self, keys: Sequence[str]) -> PlannedChange[Sequence[str]]:
         """Plans to remove labels that were set at run time. The plan's result lists the keys that were removed.
@@ -482,11 +486,12 @@ class NodeRecordManager:
             return PlannedChange(apply=lambda: removed_keys)
 
         remaining_labels = self._layers.dynamic.without_keys(removed_keys)
-        # Check the size, because a removed label may have been overriding a longer detected or configured value.
+        # Removing a label can make the gossip message larger, because the label may have hidden a longer detected or
+        # configured value. So check the size.
         self._check_record_size_with_labels(remaining_labels)
 
         def apply_removal() -> Sequence[str]:
-            self._apply_dynamic_labels(remaining_labels)
+            self._publish_and_set_dynamic_labels(remaining_labels)
             return removed_keys
 
         return PlannedChange(store=self._make_label_writer(remaining_labels), apply=apply_removal)
@@ -504,7 +509,7 @@ class NodeRecordManager:
             return None
         return partial(dynamic_labels.save, self._state)
 
-    def _apply_dynamic_labels(self, dynamic_labels: DynamicLabels) -> None:
+    def _publish_and_set_dynamic_labels(self, dynamic_labels: DynamicLabels) -> None:
         # Start from the current state and not from the state at planning time, because the GPUs, CPUs or memory may
         # have changed while the labels were written to disk.
         layers = attrs.evolve(self._layers, dynamic=dynamic_labels)

@@ -99,10 +99,10 @@ class StateDirectory:
         self._file_locks: dict[str, threading.RLock] = {}
         """One lock per state file, held while that file is written.
 
-        With a single lock, a slow fsync of the labels file would delay the writes for every claim.
+        With a single lock, a slow fsync of one file would delay the writes to all other files.
 
-        The locks are re-entrant, because a signal handler of a program that embeds the agent may start a write in the
-        middle of another write. For the same reason, a normal write takes no lock that other files share.
+        When the agent is embedded in a program, a signal handler may start a write in the middle of another write. To
+        avoid a deadlock, the locks are re-entrant, and a normal write takes only the lock of its own file.
         """
         self._creation_lock = threading.RLock()
         """Held while a write creates and locks the state directory, if that failed at startup."""
@@ -223,8 +223,8 @@ class StateDirectory:
             except OSError as error:
                 raise self._record_write_failure(name, error.strerror or str(error), error.errno) from error
 
-            # Count the success, and forget any queued retry of this file and any earlier error of this file or the lock
-            # file.
+            # The write succeeded, so this file's queued retry and earlier error are obsolete. So is any error from
+            # locking the directory.
             self.write_counts[True] += 1
             self.write_errors.pop(name, None)
             self.write_errors.pop("lock", None)
@@ -319,7 +319,8 @@ class StateDirectory:
         logged = self.write_error
         while True:
             await trio.sleep(RETRY_SECONDS)
-            # Use a thread only if there is something to retry, because each use wakes an idle agent three times.
+            # Skip the worker thread when there is nothing to retry, because handing work to a thread wakes an idle
+            # agent three times.
             if self._queued_writes or self.write_errors:
                 await write_in_thread(self.retry_queued_writes)
             if self.write_error != logged:
@@ -334,8 +335,8 @@ class StateDirectory:
         for name in self._queued_writes.copy():
             self._retry_write(name)
 
-        # A failed write that was not queued leaves an error that no retry clears. Use a test write to find out whether
-        # such errors are obsolete.
+        # Some callers do not queue a failed write, so no retry ever clears its error. Write a test file, and clear
+        # those errors if the disk works again.
         earlier_errors = self.write_errors.copy()
         if not earlier_errors or self._queued_writes:
             return
@@ -351,8 +352,8 @@ class StateDirectory:
     def _retry_write(self, name: str) -> None:
         """Writes the queued value of one state file, unless a newer value has been written since.
 
-        The value is discarded if the file was missing at startup and has appeared since, on a disk that was mounted
-        late.
+        A disk may be mounted on the state directory after the agent has started. A file that appears this way is not
+        overwritten, and the queued value is discarded.
         """
         file = self.file_path(name)
         with self._file_lock(name), contextlib.suppress(StateUnusable):
@@ -400,8 +401,9 @@ class StateDirectory:
     def _read_and_make_private(self, file: Path) -> bytes:
         """Returns the content of a state file, and makes the file private if other users could access it.
 
-        A warning is recorded only if other users could write the file. Files of shoal's first release were readable by
-        all, but only the keys are secret, and the key store has its own warning.
+        Records a warning if other users could write the file. A file that was merely readable gets no warning here,
+        because shoal's first release made all its files readable. Only the encryption keys are secret, and their loader
+        warns separately.
         """
         with _opened_directory(self.path) as dir_fd:
             fd = open_trusted_file(file.name, dir_fd)
@@ -411,7 +413,8 @@ class StateDirectory:
                 self.exposed_names.add(file.stem)
                 if mode & _WRITABLE_BY_OTHERS:
                     self._warn_of_unsafe_permissions(file, mode)
-                # Ignore a failed chmod, as for a file of root or a read-only disk. `load` queues a rewrite of the file.
+                # Ignore a failed chmod, which happens if root owns the file or the disk is read-only. `load` will have
+                # the file rewritten with private permissions.
                 with contextlib.suppress(OSError):
                     os.fchmod(fd, FILE_MODE)
             return stream.read()

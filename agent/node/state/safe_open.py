@@ -77,7 +77,7 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
     links_followed = 0
     try:
         while remaining_names:
-            _check_entries_not_replaceable(os.fstat(current_fd), current_path)
+            _raise_if_world_writable_without_sticky_bit(os.fstat(current_fd), current_path)
             name = remaining_names.pop()
             creation_mode = _PARENT_MODE if remaining_names and mode is not None else mode
             child_fd = _open_path_component(current_fd, name, creation_mode)
@@ -127,7 +127,7 @@ def _open_path_component(parent_fd: int, name: str, mode: int | None) -> int:
     return os.open(name, flags, dir_fd=parent_fd)
 
 
-def _check_entries_not_replaceable(status: os.stat_result, path: Path) -> None:
+def _raise_if_world_writable_without_sticky_bit(status: os.stat_result, path: Path) -> None:
     """Raises PermissionError if a directory is world-writable without the sticky bit.
 
     Any user could rename or replace the entries of such a directory.

@@ -13,9 +13,9 @@ async def write_in_thread(write: Callable[..., Result], *args: object) -> Result
 
     A cancellation can keep the write from starting. Once the write has started, this function waits for it to finish.
     """
-    # Bypass trio's default thread limiter. A program that embeds the agent may occupy all its slots with threads that
-    # wait for this very write. The number of threads stays bounded, because callers run at most one write per file at a
-    # time.
+    # Use a private limiter in place of trio's shared limit on threads. A program that embeds the agent may have used up
+    # that limit with threads that wait for this very write, which would deadlock. Few threads result, because each file
+    # has at most one write at a time.
     limiter = trio.CapacityLimiter(1)
     try:
         return await trio.to_thread.run_sync(write, *args, limiter=limiter)
