@@ -79,30 +79,40 @@ class KeyManager:
     """
 
     def __init__(self, file_ring: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
+        """Loads the keys from the key file (`file_ring`) and the state directory, and creates the gossip cipher."""
         self._file_ring = file_ring
         self._state = state
-        self.refused_documents: dict[tuple[bytes, DocumentVersion], str] = {}
-        """Why each gossiped key list was refused, by (sender's node id, list version). `shoal doctor` shows this."""
+
+        # The agent replaces these two callbacks after construction.
         self.name_of: Callable[[str], str] = short_id
         """Converts a node id in hex to the node's name, for error messages."""
         self.on_switch: Callable[[], None] = lambda: None
         """Called when this node begins to encrypt with a different key."""
+
+        # These attributes track the key changes that are pending or were refused.
         self.changes: ChangeQueue = ChangeQueue()
         """Serializes all key changes, whether they come from an operator's command or from another node."""
         self._queued_documents: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
-        """The latest key list from each member that still has to be checked, by node id.
+        """The key lists that members have gossiped and that this node has yet to adopt or refuse, by node id.
 
-        Each list is paired with the version numbers (epochs) that this node trusted when the list arrived.
+        Each list is paired with the version numbers that this node considered plausible when the list arrived.
         """
+        self.refused_documents: dict[tuple[bytes, DocumentVersion], str] = {}
+        """Why each gossiped key list was refused, by (sender's node id, list version). `shoal doctor` shows this."""
+
+        # Each of these events wakes one background task.
         self._document_queued = trio.Event()
-        self._report_refresh_requested = trio.Event()
+        self._carrier_check_requested = trio.Event()
         self._key_removed = trio.Event()
+
+        # These attributes hold the keys themselves.
         self._keys_in_grace_period: tuple[bytes, ...] = ()
         """Removed keys that are still accepted for decryption during their grace period."""
         self._stored, ring = load_initial_keys(file_ring, state)
         self._desired_ring = ring
-        """The key ring without the removed keys that are still in their grace period."""
+        """The keys that this node should have. Removed keys are excluded, even during their grace period."""
         self.seal: Seal = Seal(ring, cluster, rng)
+        """The cipher that encrypts and decrypts gossip packets."""
         self._exposed_ids_at_start = warn_if_keys_exposed(state, ring)
 
     def connect(
@@ -251,7 +261,7 @@ class KeyManager:
 
         Call this after the members have changed.
         """
-        self._report_refresh_requested.set()
+        self._carrier_check_requested.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -260,8 +270,8 @@ class KeyManager:
         Each round waits for a call of `schedule_key_report_refresh`.
         """
         while True:
-            await self._report_refresh_requested.wait()
-            self._report_refresh_requested = trio.Event()
+            await self._carrier_check_requested.wait()
+            self._carrier_check_requested = trio.Event()
             self.recheck_refused_documents()
             self._tell_cipher_which_peers_have_current_key()
             self.publish_key_report()
@@ -309,16 +319,27 @@ class KeyManager:
         self._apply_keys_to_cipher()
 
     def _apply_keys_to_cipher(self) -> None:
-        """Hands the current keys to the gossip cipher (`seal`), and gossips their ids."""
+        """Makes the gossip cipher (`seal`) use this node's current keys, and then announces the change.
+
+        The cipher gets the keys that this node should have, plus recently removed keys that may still decrypt.
+        """
         old_ring = self.ring
+        self._end_grace_period_of_restored_keys()
+        new_ring = ring_with_extra_keys(self._desired_ring, self._keys_in_grace_period)
+        # The cipher remembers which peers still use an old key. Assigning the ring resets that memory, so assign the
+        # ring even if it is unchanged.
+        self.seal.ring = new_ring
+        self._tell_cipher_which_peers_have_current_key()
+        self._announce_key_change(old_ring, new_ring)
+
+    def _end_grace_period_of_restored_keys(self) -> None:
+        """Stops treating a key as recently removed if the key is among this node's regular keys again."""
         self._keys_in_grace_period = tuple(
             key for key in self._keys_in_grace_period if key not in self._desired_ring.keys
         )
-        ring = ring_with_extra_keys(self._desired_ring, self._keys_in_grace_period)
-        # The cipher remembers which peers still use an old key. Assigning the ring resets that memory, so assign the
-        # ring even if it is unchanged.
-        self.seal.ring = ring
-        self._tell_cipher_which_peers_have_current_key()
+
+    def _announce_key_change(self, old_ring: KeyRing, ring: KeyRing) -> None:
+        """Logs any change of keys, and gossips their ids. Calls `on_switch` if the key for encrypting has changed."""
         if ring.in_use != old_ring.in_use:
             self.on_switch()
         if ring != old_ring:
@@ -411,29 +432,26 @@ class KeyManager:
             )
 
     def plan_rotate_key(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
-        """Plans to start a key rotation, either to a new key or to a key that is already installed.
+        """Returns a pending change that starts a key rotation, and yields the id of the key to rotate to.
 
-        If neither key is given, the running rotation is resumed. The plan's result is the id of the key to rotate to.
+        That key is either new (`new_key_text`) or already installed. If neither is given, the running rotation is
+        resumed.
 
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
         running_target_id = self.key_distribution().target
+        resume_running_rotation = PlannedChange(apply=lambda: running_target_id)
         new_key = None if new_key_text is None else _call_converting_key_errors(parse_key, new_key_text)
         requested_id = installed_key_id if new_key is None else key_id(new_key)
         if requested_id is None:
             if not running_target_id:
                 raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
-            return PlannedChange(apply=lambda: running_target_id)
+            return resume_running_rotation
 
-        # An attacker may have started the running rotation. So let the operator replace it with a rotation to a more
-        # trusted key, such as a key that was installed by hand.
-        may_override = (
-            installed_key_id is not None and self._stored.trust_rank_of_key(installed_key_id) > self._stored.authority
-        )
-        if not may_override:
+        if not self._can_key_override_running_rotation(installed_key_id):
             if requested_id == running_target_id:
-                return PlannedChange(apply=lambda: running_target_id)
+                return resume_running_rotation
             if running_target_id:
                 raise Refused(
                     f"a rotation to key {running_target_id} is running",
@@ -443,6 +461,16 @@ class KeyManager:
                     ),
                 )
         return self._plan_start_of_key_rotation(requested_id, new_key)
+
+    def _can_key_override_running_rotation(self, installed_key_id: str | None) -> bool:
+        """Returns True if the key is trusted more than the key that signed the cluster's current key list.
+
+        An attacker may have started the running key rotation. The operator can replace it by installing a key by hand,
+        which makes that key the most trusted.
+        """
+        return (
+            installed_key_id is not None and self._stored.trust_rank_of_key(installed_key_id) > self._stored.authority
+        )
 
     def _plan_start_of_key_rotation(self, target_id: str, new_key: bytes | None) -> PlannedChange[str]:
         """Returns a pending change that tells all nodes to start rotating to the key with the id `target_id`.
@@ -460,7 +488,7 @@ class KeyManager:
         return self._plan_store_and_activate_keys(new_state, target_id)
 
     def plan_use_key(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
-        """Plans to make all nodes encrypt with the key that has the given id.
+        """Returns a pending change that makes all nodes encrypt with the key that has the given id.
 
         Raises Refused while a living member may lack that key, unless `force` is set.
         """
@@ -470,45 +498,66 @@ class KeyManager:
             self._refuse_if_nodes_affected(
                 lacking, f"do not have key {new_key_id} yet and would be cut off", "wait, or use --force"
             )
-        # Gossip a new key list even if this node already encrypts with the key, as long as the cluster's list names
-        # another key for encryption. That happens when this node lacks the other key.
-        if ring != self._desired_ring or self._stored.document.ids[:1] not in {(), (new_key_id,)}:
+        if ring != self._desired_ring or self._cluster_encrypts_with_another_key(new_key_id):
             return self._plan_store_and_activate_keys(self._issue_key_document(ring), None)
         return PlannedChange(apply=lambda: None)
 
-    def plan_remove_key(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
-        """Plans to remove a key on all nodes.
+    def _cluster_encrypts_with_another_key(self, expected_key_id: str) -> bool:
+        """Returns True if the cluster's gossiped key list names another key than the given one for encryption.
 
-        Raises Refused while a member may lack the current encryption key, unless `force` is set. The removed key still
-        decrypts during a grace period, unless `now` is set.
+        This can be True even if this node encrypts with the given key, because this node may lack the other key.
         """
-        is_on_this_node = old_key_id in self._desired_ring.ids
-        # Other nodes can have a key that this node lacks, for example from their key files. Remove such a key on those
-        # nodes.
-        is_only_on_other_nodes = not is_on_this_node and any(
-            key.id == old_key_id and not key.removed for key in self.key_distribution().keys
-        )
-        is_already_removed = not is_on_this_node and not is_only_on_other_nodes and old_key_id in self._stored.removed
+        return self._stored.document.ids[:1] not in {(), (expected_key_id,)}
+
+    def plan_remove_key(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
+        """Validates the removal of an encryption key, and returns a pending change that removes it on all nodes.
+
+        The removed key still decrypts during a grace period, unless `now` is set.
+
+        Raises:
+            Refused: some member may lack the current encryption key, and would be cut off. `force` skips this check.
+        """
+        if self._is_key_only_on_other_nodes(old_key_id):
+            return self._plan_gossip_of_key_removal(old_key_id, self._desired_ring, force=force, now=now)
+
+        is_already_removed = old_key_id not in self._desired_ring.ids and old_key_id in self._stored.removed
         if is_already_removed:
+            # All that is left to do is to end the grace period early, if the caller asks for that.
             if now:
                 return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
 
-        ring = (
-            self._desired_ring
-            if is_only_on_other_nodes
-            else _call_converting_key_errors(self._desired_ring.remove, old_key_id)
-        )
-        # Removing the new key (the target) of a running rotation cancels the rotation, and needs no check.
-        target_id = self._stored.document.target
-        cancels_rotation = old_key_id == target_id
-        if not force and not cancels_rotation:
-            self._refuse_if_any_node_lacks_key(ring.in_use)
+        remaining_keys = _call_converting_key_errors(self._desired_ring.remove, old_key_id)
+        return self._plan_gossip_of_key_removal(old_key_id, remaining_keys, force=force, now=now)
 
-        completes_rotation = ring.ids == (target_id,)
+    def _is_key_only_on_other_nodes(self, wanted_key_id: str) -> bool:
+        """Returns True if this node lacks a key that other nodes have, for example from their own key files.
+
+        A key that has been removed from the whole cluster does not count.
+        """
+        return wanted_key_id not in self._desired_ring.ids and any(
+            key.id == wanted_key_id and not key.removed for key in self.key_distribution().keys
+        )
+
+    def _plan_gossip_of_key_removal(
+        self, old_key_id: str, remaining_keys: KeyRing, *, force: bool, now: bool
+    ) -> PlannedChange[None]:
+        """Returns a pending change that tells all nodes to drop a key. `now` skips the key's grace period.
+
+        Raises Refused if a node that lacks the current encryption key would be cut off, unless `force` is set.
+        """
+        # A key rotation may be running. Removing the key that it switches to cancels the rotation, and needs no check.
+        rotation_key_id = self._stored.document.target
+        cancels_rotation = old_key_id == rotation_key_id
+        if not force and not cancels_rotation:
+            self._refuse_if_any_node_lacks_key(remaining_keys.in_use)
+
+        completes_rotation = remaining_keys.ids == (rotation_key_id,)
         if cancels_rotation or completes_rotation:
-            target_id = ""
-        new_state = self._issue_key_document(ring, id_to_remove=old_key_id, target_id=target_id, skip_grace_period=now)
+            rotation_key_id = ""
+        new_state = self._issue_key_document(
+            remaining_keys, id_to_remove=old_key_id, target_id=rotation_key_id, skip_grace_period=now
+        )
         return self._plan_store_and_activate_keys(new_state, None)
 
     def _refuse_if_any_node_lacks_key(self, required_key_id: str) -> None:

@@ -20,6 +20,9 @@ from .document import EPOCH_LIMIT, KeyDocument, KeyReport
 # entries are allowed on top of that.
 _SPARE_CACHE_ENTRIES = 64
 
+_MessageVersion = tuple[int, int, bytes]
+"""Identifies one version of a member's gossiped message: (id of the agent's run, version number, digest)."""
+
 
 class MemberKeyReports:
     """Answers which members have which encryption keys, from the key ids that each member gossips.
@@ -29,10 +32,16 @@ class MemberKeyReports:
     """
 
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
+        """Starts with an empty cache of the members' gossiped key ids. `members` returns all cluster members."""
         self._members = members
-        self._decoded: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
+        self._decoded: dict[bytes, tuple[_MessageVersion, KeyReport | None]] = {}
+        """Caches each member's decoded key ids (None if malformed), with the message's version, by node id."""
         self._cache_size_limit = _SPARE_CACHE_ENTRIES
         self._epoch_tracker = TrustedEpochTracker()
+        """Tracks which version numbers of the cluster's key list a newly joined node may believe."""
+
+        # The attributes below are callbacks that ask other parts of the agent about peers. Each returns an empty
+        # collection until the agent replaces it.
         self.absent_key_ids: Callable[[], KeyIdsByNode] = dict
         """Returns the last known key ids of each node that is no longer a member, but may come back."""
         self.not_awaited: Callable[[], list[str]] = list

@@ -61,23 +61,30 @@ class StoredKeys:
         return 1 + max((self.authority, *self.ranks.values()))
 
     def to_plain(self) -> dict[str, Any]:
-        """Returns the key state as a dict for JSON, with secret keys in base64 and other bytes in hex."""
+        """Returns this node's encryption key state as a dict, for the JSON file in the state directory.
+
+        Secret keys are encoded in base64, and other bytes in hex.
+        """
         document = self.document
         return {
+            # These entries hold the cluster's gossiped key list: its version, its author and its content.
             "epoch": document.epoch,
             "issuer": document.issuer.hex(),
             "ids": list(document.ids),
-            "carried": [b64encode(key).decode() for key in document.carried],
+            "carried": [b64encode(key).decode() for key in document.carried],  # the secrets sent with the list
             "removed": list(document.removed),
-            "target": document.target,
+            "target": document.target,  # the id of the key that a running rotation switches to
+            # These entries hold the keys that were installed on this node by hand, and the ids in its key file.
             "own": [b64encode(key).decode() for key in self.own],
             "file": list(self.file),
+            # These entries authenticate the key list: the signing key's id, its MAC, and the MACs of further keys.
             "prover": document.prover,
             "proof": document.proof.hex(),
             "more_proofs": [[key, code.hex()] for key, code in document.more_proofs],
+            # These entries say how far this node trusts each key, and how far it trusts the list's signing key.
             "ranks": dict(self.ranks),
             "authority": self.authority,
-            "gone": list(self.removed),
+            "gone": list(self.removed),  # the key removals that this node has accepted
         }
 
     def save(self, state: StateDirectory | None) -> None:

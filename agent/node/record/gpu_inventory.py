@@ -254,10 +254,28 @@ class GpuInventory:
         `skip_probation` is set when an operator asked for the scan. GPUs that failed repeatedly then get work again at
         once.
         """
-        # Find each known GPU among the scanned GPUs. A GPU without a UUID is matched by its PCI slot, so it also
-        # matches a removed GPU that once sat there. To avoid that mix-up, let the GPUs that are in service match first.
+        entries, unknown_gpus = self._update_known_gpus(scan, now, skip_probation=skip_probation)
+        entries += _entries_for_new_gpus(unknown_gpus, entries, scan, now)
+
+        count_label = scan.labels.get("gpu_physical_count")
+        nvidia_card_count = count_label if type(count_label) is int else 0
+        inventory = GpuInventory(_assign_gpu_numbers(entries, nvidia_card_count), scan, scan.labels)
+        if inventory.has_unconfirmed_loss:
+            # A GPU is missing because of a driver error that may be transient. Keep the earlier GPU labels for now.
+            return attrs.evolve(inventory, labels={**self.labels, **scan.labels})
+        return inventory
+
+    def _update_known_gpus(
+        self, scan: GpuLook, now: float, *, skip_probation: bool
+    ) -> tuple[list[_KnownGpu], list[DetectedGpu]]:
+        """Marks each known GPU as found or missing in the scan, and forgets GPUs that have long been missing.
+
+        Returns the updated histories, and the scanned GPUs that match no known GPU.
+        """
         unmatched = list(scan.gpus)
         entries: list[_KnownGpu] = []
+        # A GPU without a UUID is matched by its PCI slot, so it also matches a removed GPU that once sat there. To
+        # avoid that mix-up, let the GPUs that are in service match first.
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
             gpu = next(filter(entry.is_same_gpu, unmatched), None)
             if gpu is not None:
@@ -265,20 +283,7 @@ class GpuInventory:
                 entries.append(entry.updated_as_detected(gpu, now, skip_probation=skip_probation))
             elif missing := _update_or_forget_missing_gpu(entry, scan, now, is_operator_scan=skip_probation):
                 entries.append(missing)
-
-        # Add the new GPUs. If the driver fails to list a card's partitions, the card looks like a new, whole GPU. So
-        # skip a card that has both a driver error and missing partitions.
-        cards_with_missing_gpus = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
-        new_gpus = [gpu for gpu in unmatched if gpu.card not in cards_with_missing_gpus or scan.fault_of(gpu) is None]
-        entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new_gpus]
-
-        count_label = scan.labels.get("gpu_physical_count")
-        nvidia_card_count = count_label if type(count_label) is int else 0
-        inventory = GpuInventory(_assign_gpu_numbers(entries, nvidia_card_count), scan, scan.labels)
-        if inventory.has_unconfirmed_loss:
-            # Keep the drivers' earlier labels for as long as the error may be transient.
-            return attrs.evolve(inventory, labels={**self.labels, **scan.labels})
-        return inventory
+        return entries, unmatched
 
     def with_measurements(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
         """Returns a copy with newly measured free memory and health. `gpus` is keyed by GPU identity."""
@@ -293,6 +298,19 @@ class GpuInventory:
         return GpuInventory(
             tuple(entry.without_exited_processes(is_running) for entry in self._entries), self.look, self.labels
         )
+
+
+def _entries_for_new_gpus(
+    unknown_gpus: Sequence[DetectedGpu], known_gpus: Sequence[_KnownGpu], scan: GpuLook, now: float
+) -> list[_KnownGpu]:
+    """Returns an inventory entry for each GPU that a scan has found for the first time.
+
+    If the driver fails to list a card's partitions, the card looks like a new, whole GPU. So a card that has both a
+    driver error and missing partitions is skipped.
+    """
+    cards_with_missing_gpus = {entry.gpu.card for entry in known_gpus if entry.misses and not entry.is_gone}
+    new_gpus = [gpu for gpu in unknown_gpus if gpu.card not in cards_with_missing_gpus or scan.fault_of(gpu) is None]
+    return [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new_gpus]
 
 
 def _visible_devices_selector(gpu: DetectedGpu) -> str:

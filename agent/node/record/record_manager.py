@@ -65,23 +65,33 @@ class NodeRecordManager:
         state: StateDirectory | None,
         send: Callable[[bytes], None],
     ) -> None:
+        """Loads the labels that were set at run time. Hardware is detected later, by the method `detect`."""
         self._name = name
         self._state = state
         self._send = send
+
+        # These attributes hold what the node knows about itself.
         self._layers = RecordLayers(detect, configured, DynamicLabels.load(state))
+        """The detected, configured and run-time labels, and the detected devices."""
         self.label_changes: ChangeQueue = ChangeQueue()
-        """Serializes changes of run-time labels with reloads, because a reload can change who may set a label."""
-        self._hooks_were_skipped = False
-        self._logged_warnings: tuple[DetectWarning, ...] = ()
-        self._logged_gpu_labels: list[str] = []
-        """The label keys in the last `gpu.not_detected` warning, kept so that the warning is not repeated."""
-        self._published_clock: ClockReading | None = None
-        # Run one hardware check at a time. Otherwise a slow check could overwrite a newer result with old data.
-        self._detection_lock = trio.Lock()
-        self._gpu_poller = GpuPoller(lambda: self._layers.inventory, self.scan_gpus, self._measure_gpus)
-        self._hotplug_fingerprint: object = None
+        """Runs label changes and configuration reloads one at a time. A reload can change who may set a label."""
         self.disks: Mapping[str, DiskSpace] = {}
         """The latest disk space measurement for the state directory and for each configured path."""
+
+        # These attributes remember what was last logged or gossiped, so that it is not repeated.
+        self._logged_warnings: tuple[DetectWarning, ...] = ()
+        self._logged_gpu_labels: list[str] = []
+        self._published_clock: ClockReading | None = None
+
+        # Run one hardware check at a time. Otherwise a slow check could overwrite a newer result with old data.
+        self._detection_lock = trio.Lock()
+        self._hooks_were_skipped = False
+        """True if the operator's hook programs were too slow to run at startup, and still have to be run."""
+        self._gpu_poller = GpuPoller(lambda: self._layers.inventory, self.scan_gpus, self._measure_gpus)
+        self._hotplug_fingerprint: object = None
+        """A cheap summary of the machine's devices. A machine without GPUs is rescanned only when this changes."""
+
+        # The agent replaces the following defaults after construction.
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
         """Returns the clock reading to gossip with the labels, or None before the node's load was first sampled."""
         self.reserved_gpus: Sequence[int | str] = ()
@@ -272,15 +282,14 @@ class NodeRecordManager:
             await self.label_changes.execute(plan)
 
     def _set_current_layers(self, layers: RecordLayers) -> None:
-        """Makes `layers` the current state, logs new warnings, and calls `on_gpus_changed` if the GPUs have changed."""
-        before, self._layers = self._layers, layers
+        """Makes `layers` this node's current labels and devices, logs new problems, and notifies listeners."""
+        before = self._layers
+        self._layers = layers
         self._log_new_warnings()
         self._log_undetected_gpus()
         if "gpu_driver_slow" in self.detected_labels:
             self.on_slow_driver()
-        old, new = before.inventory.advertised_gpus, layers.inventory.advertised_gpus
-        for identity in sorted(old.keys() - new.keys()):
-            log.warning("gpu.withdrawn", gpu=identity, vendor=old[identity].vendor, model=old[identity].group().model)
+        _log_withdrawn_gpus(before, layers)
         if before.gpus != layers.gpus or not before.inventory.has_same_gone_gpus_as(layers.inventory):
             self.on_gpus_changed()
 
@@ -530,6 +539,15 @@ def _has_hook_programs(config: DetectConfig) -> bool:
         return config.enabled and bool(config.probes_dir) and any(Path(config.probes_dir).iterdir())
     except OSError:
         return False
+
+
+def _log_withdrawn_gpus(before: RecordLayers, after: RecordLayers) -> None:
+    """Logs a warning for each GPU that this node has stopped advertising to other nodes."""
+    old_gpus = before.inventory.advertised_gpus
+    new_gpus = after.inventory.advertised_gpus
+    for identity in sorted(old_gpus.keys() - new_gpus.keys()):
+        gpu = old_gpus[identity]
+        log.warning("gpu.withdrawn", gpu=identity, vendor=gpu.vendor, model=gpu.group().model)
 
 
 @contextlib.contextmanager

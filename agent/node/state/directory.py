@@ -79,7 +79,10 @@ class StateDirectory:
     """
 
     def __init__(self, path: Path) -> None:
+        """Creates and locks the directory at `path`. After a temporary disk error, the next write tries again."""
         self.path = path
+
+        # Other parts of the agent read these attributes to report problems.
         self.warnings: list[tuple[str, dict[str, str]]] = []
         """Warnings to log about damaged or replaced files, as (event name, fields)."""
         self.write_errors: dict[str, str] = {}
@@ -88,14 +91,18 @@ class StateDirectory:
         """The names of the state files whose permissions allowed access by other users when they were read."""
         self.write_counts: Counter[bool] = Counter[bool]()
         """Counts successful (True) and failed (False) writes for a metric. Racing threads may lose an increment."""
+
         self._queued_writes: dict[str, Any] = {}
+        """The values that still have to be written, by the name of their state file."""
         self._names_missing_at_load: set[str] = set()
         """The names of the state files that did not exist when the agent tried to load them.
 
         If such a file appears later, it is on a disk that was mounted late. A retried write must not overwrite it.
         """
         self._change_logs: dict[str, ChangeLog] = {}
+
         self._lock: int | None = None
+        """The file descriptor whose `flock` keeps other agents out of the directory, or None if not yet locked."""
         self._file_locks: dict[str, threading.RLock] = {}
         """One lock per state file, held while that file is written.
 

@@ -72,7 +72,7 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
     """
     current_fd = os.open(path.anchor, _O_PATH | os.O_CLOEXEC)
     current_path = Path(path.anchor)
-    # This is a stack, with the next component at the end.
+    # Keep the remaining path components in reverse order, so that `pop` returns the next component.
     remaining_names = list(reversed(path.parts[1:]))
     links_followed = 0
     try:
@@ -88,12 +88,8 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
                 current_path /= name
                 continue
 
-            # The component is a symbolic link. Check its owner, and continue the walk along its target.
-            try:
-                _check_owner_is_root_or_self(child_status)
-                target = Path(os.readlink("", dir_fd=child_fd))
-            finally:
-                os.close(child_fd)
+            # The component is a symbolic link, so continue the walk along the link's target.
+            target = _read_trusted_link_and_close(child_fd, child_status)
             links_followed += 1
             if links_followed > _MAX_LINKS:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
@@ -108,6 +104,18 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
         return os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=current_fd)
     finally:
         os.close(current_fd)
+
+
+def _read_trusted_link_and_close(link_fd: int, status: os.stat_result) -> Path:
+    """Returns the target of an opened symbolic link, and closes `link_fd`.
+
+    Raises PermissionError unless root or this user owns the link.
+    """
+    try:
+        _check_owner_is_root_or_self(status)
+        return Path(os.readlink("", dir_fd=link_fd))
+    finally:
+        os.close(link_fd)
 
 
 def _open_path_component(parent_fd: int, name: str, mode: int | None) -> int:
