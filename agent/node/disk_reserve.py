@@ -18,9 +18,7 @@ MEASURE_SECONDS = 5.0
 # A full disk counts as usable again once its free space reaches this percentage of `reserve.disk`. The margin keeps the
 # node from being cordoned and uncordoned with every file that is written or deleted.
 _REOPEN_PERCENT = 110
-# A disk with fewer free inodes than this counts as full, because each job creates several files. On a tiny file system,
-# the threshold is 1 % of all inodes instead. The disk stops counting as full when its free inodes reach twice the
-# threshold.
+# A disk with fewer free inodes than this counts as full, because each job creates several files.
 _MIN_FREE_INODES = 100
 # The maximum length of a path that is quoted in the reason for a cordon. Other nodes discard a reason that is too long.
 _MAX_PATH_CHARACTERS = 100
@@ -48,12 +46,18 @@ class DiskReserve:
             return
         for path, space in disks.items():
             if space.free_mb is not None:
-                self._update_shortage((path, _ShortageKind.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb)
+                self._start_or_end_shortage(
+                    (path, _ShortageKind.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb
+                )
             if space.inodes is not None and space.free_inodes is not None:
+                # On a tiny file system, lower the threshold to 1 % of all inodes.
                 min_inodes = max(1, min(_MIN_FREE_INODES, space.inodes // 100))
-                self._update_shortage((path, _ShortageKind.INODES), space.free_inodes, min_inodes, 2 * min_inodes)
+                # A disk that has run out of inodes counts as full until twice the threshold are free.
+                self._start_or_end_shortage((path, _ShortageKind.INODES), space.free_inodes, min_inodes, 2 * min_inodes)
 
-    def _update_shortage(self, shortage: tuple[str, _ShortageKind], free: int, begins_below: int, ends_at: int) -> None:
+    def _start_or_end_shortage(
+        self, shortage: tuple[str, _ShortageKind], free: int, begins_below: int, ends_at: int
+    ) -> None:
         if shortage in self._shortages:
             if free >= ends_at:
                 self._shortages.remove(shortage)
@@ -64,7 +68,8 @@ class DiskReserve:
     def cordon_reason(self) -> str:
         """A message that says which disk is too full for the node to take new work, or "" if no disk is.
 
-        The message omits the current free space, because every change of the text would have to be gossiped.
+        The message is gossiped whenever it changes. So it leaves out the current free space, which changes all the
+        time.
         """
         if not self._shortages:
             return ""

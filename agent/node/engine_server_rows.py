@@ -12,7 +12,7 @@ from ...capabilities.engines.state import MAX_MODEL_FIGURE, SERVER_URL, EngineSe
 from ...capabilities.values.checks import flag, integer, list_of, or_null, row_of, text
 from ...capabilities.values.errors import ValueRefused
 
-# Limit the bytes of a name and the length of a list. Only forged gossip data exceeds these limits.
+# Validates a gossiped name. Real names are shorter than this limit, which only guards against forged data.
 _NAME = text(512).where(str.isprintable, "a name without control characters")
 _MAX_ITEMS = 256
 _OPTIONAL_NUMBER = or_null(integer(0, MAX_MODEL_FIGURE))
@@ -37,7 +37,8 @@ def encode_server_rows(
 ) -> list[list[Any]]:
     """Converts inference servers and their models to lists for gossip, leaving out what exceeds `bytes_left`.
 
-    Loaded models take priority over models that are only on disk, of which a routing server may list many.
+    Each server becomes [engine, URL, list of models]. A server may list many models that it has not loaded. Those
+    models are left out first.
     """
     # Add the servers first, each with an empty list of models.
     rows: dict[EngineServer, list[Any]] = {}

@@ -57,9 +57,9 @@ async def watch_engines(
 
 
 def _log_new_warnings(sample: survey.EngineFacts, warned: set[str], logged_by_detection: set[str]) -> None:
-    """Logs each warning of the sample that is not yet in the log, and adds its text to `warned`.
+    """Logs each warning from a check of the inference engines, unless the same text was logged before.
 
-    Stops logging once `warned` has `MAX_WARNINGS` texts.
+    Adds the logged texts to `warned`. Stops logging once `warned` has `MAX_WARNINGS` texts.
     """
     for warning in sample.warnings:
         message = str(warning)

@@ -33,11 +33,14 @@ class GpuDevice:
     """One GPU, or one partition of a GPU (such as a MIG slice). `group` describes its hardware, with a count of 1."""
 
     index: int
-    """The GPU's index, which is the driver's if that is unique on the node. It is stable while the agent runs."""
+    """The GPU's number on this node, stable while the agent runs. It equals the driver's index if that is unique."""
     group: DeviceGroup
     uuid: str | None = None
     identity: str = attrs.field(default=attrs.Factory(_default_gpu_identity, takes_self=True), kw_only=True)
-    """An id that is stable across restarts: the UUID, else the PCI address and partition, else vendor and index."""
+    """An id that is stable across restarts: the GPU's UUID if it has one.
+
+    Without a UUID, the id is built from the PCI address and partition, or as a last resort from the vendor and index.
+    """
     name: str | None = attrs.field(default=None, kw_only=True)
     """The GPU's model name, as the driver reports it."""
     parent: str | None = attrs.field(default=None, kw_only=True)
@@ -56,7 +59,7 @@ class GpuDevice:
     """The GPU's PCI bus address."""
     cuda_number: int | None = attrs.field(default=None, kw_only=True)
     links: tuple[tuple[str, int], ...] = attrs.field(default=(), kw_only=True)
-    """The identities of other GPUs of the machine, each with a score for the interconnect from this GPU to it."""
+    """Pairs of another GPU's id and a score that rates the link, such as NVLink, from this GPU to that GPU."""
     machine_vendors: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
     """The vendor of every GPU in the machine, including this GPU and GPUs that cannot be claimed."""
 
@@ -80,10 +83,10 @@ def is_uuid_prefix(name: int | str, uuids: Iterable[str | None]) -> bool:
 
 
 def describe_small_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
-    """Returns a hint about GPUs that are far smaller than the node's largest, such as a display card; "" if none is.
+    """Returns a hint that tells the operator how to keep work off small GPUs, such as a display card.
 
-    The hint says how to keep work off these GPUs. GPUs that are already in `reserved`, the setting `reserve.gpus`, are
-    not mentioned.
+    A GPU is small if it has far less memory than the node's largest GPU. `reserved` names the GPUs that already get no
+    work (the setting `reserve.gpus`). Returns "" if no other GPU is small.
     """
     minor = minor_cards(device.group for device in devices if not device.is_lost)
     cards = [device for device in devices if device.group in minor and not device.matches_any_name(reserved)]
@@ -139,7 +142,8 @@ def _vulkan_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
     # For a single AMD or Intel GPU, let the Mesa drivers select the GPU by its PCI address.
     if len(devices) == 1 and first.group.vendor in ("amd", "intel") and first.address and first.parent is None:
         return {"DRI_PRIME": f"pci-{first.address.replace(':', '_').replace('.', '_')}!"}
-    # Otherwise turn Vulkan off for Ollama and llama.cpp, which must then use the vendor's own runtime.
+    # Vulkan cannot be limited to these GPUs, so turn it off for Ollama and llama.cpp. They must then use the vendor's
+    # own API, such as CUDA.
     return _NO_VULKAN
 
 

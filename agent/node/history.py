@@ -54,8 +54,8 @@ class _MergedHistory:
 class Histories:
     """Keeps this node's history of runs and failures, and merges it with other nodes' histories for placing work.
 
-    The callback `others` must return the other nodes' histories as an immutable mapping. Runs and failures may be
-    recorded only in trio's thread, but `state` may be called in any thread. Timestamps are whole seconds of `clock`.
+    Runs and failures may be recorded only in trio's thread, but `state` may be called in any thread. Timestamps are
+    whole seconds of `clock`.
     """
 
     def __init__(
@@ -65,23 +65,30 @@ class Histories:
         others: Callable[[], Mapping[str, History]],
         clock: Clock | None = None,
     ) -> None:
-        """Loads this node's history of runs and failures from the state directory, if there is one.
+        """Loads this node's history of workload runs and failures from the state directory, if there is one.
 
-        `publish` gossips this node's encoded history. `others` returns the histories of the other nodes.
+        `publish` gossips this node's encoded history. `others` must return the other nodes' histories as an immutable
+        mapping.
         """
         self.clock: Clock = clock or Clock()
         self._state = state
         self._publish = publish
         self._others = others
+
+        # The history in memory is read from several threads, so `_lock` guards it.
         self._lock = threading.Lock()
-        self._save_lock = threading.Lock()
-        """A lock held from reading the history until it is on disk, so that an old copy cannot overwrite a new one."""
         self._own = _load_history(state, self.clock)
         self._pending: list[Observation] = []
         """The runs that have been recorded, but not yet added to this node's history."""
         self._merged: _MergedHistory | None = None
+        """A cache of all nodes' histories, merged into one."""
+
+        # A background task saves and gossips the history after it changes.
         self._has_unpublished_changes = trio.Event()
         self._published: bytes | None = None
+        """The encoded history that was gossiped last."""
+        self._save_lock = threading.Lock()
+        """Lets only one thread save the history at a time, so that an old copy cannot overwrite a newer one."""
 
     @property
     def own(self) -> History:
@@ -184,9 +191,10 @@ class Histories:
         return self._own
 
     def _replace_failures(self, failures: Failures, added_record: FailureRecord | None) -> None:
-        """Replaces this node's failure records, and updates or drops the cached merge of all nodes' histories.
+        """Replaces this node's list of failed workloads with `failures`.
 
-        `added_record` is the record that was added to `failures`, or None if records were removed.
+        If the change adds a failure, pass it as `added_record`, so that the cached history of all nodes can be updated.
+        If the change removes failures, pass None, which clears that cache.
         """
         with self._lock:
             self._own = attrs.evolve(self._merge_pending_runs(), failures=failures)
@@ -199,10 +207,10 @@ class Histories:
         self._has_unpublished_changes.set()
 
     def _get_merged_history(self, now: float | None) -> ClusterState:
-        """Returns the merged runs and failures of all nodes, from the cache if possible.
+        """Returns the workload runs and failures of all nodes, merged into one history.
 
-        The cache is valid while the other nodes' histories are unchanged. If `now` is given, an outdated cache is also
-        accepted for up to `JOIN_SECONDS`.
+        Merging is slow, so the result is cached until another node's history changes. A caller that passes `now` also
+        accepts an outdated result, if it is less than `JOIN_SECONDS` old.
         """
         other_histories = self._others()
         with self._lock:
@@ -213,11 +221,13 @@ class Histories:
             if is_up_to_date or (now is not None and now - cached.at < JOIN_SECONDS):
                 return cached.state
 
+        # Merge without holding the lock. If the time is unknown, date the result so that it never counts as recent.
         state = _merge_histories([*other_histories.values(), own_history])
         merged_at = float("-inf") if now is None else now
         merged = _MergedHistory(other_histories, state, merged_at)
         with self._lock:
-            # Cache the result only if no run or failure was recorded on this node during the merge.
+            # If this node recorded a run or failure during the merge, the result is already outdated. Do not cache it
+            # then.
             if self._merge_pending_runs() is own_history:
                 self._merged = merged
         return state

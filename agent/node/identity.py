@@ -28,7 +28,10 @@ MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 @attrs.frozen
 class StoredIdentity:
-    """The content of `identity.json`. `machine` is the OS machine id, which reveals a copy from another machine."""
+    """The content of `identity.json`: the node's id, and a number that increases with each agent start.
+
+    `machine` is the content of /etc/machine-id. If it differs later, the file was copied from another machine.
+    """
 
     node_id: bytes
     generation: int
@@ -39,8 +42,10 @@ class StoredIdentity:
 def may_have_cloned_node_id(state: StateDirectory | None, *, has_peers: bool) -> bool:
     """Returns True if another machine may have the same stored node id, as happens when a disk image is cloned.
 
-    A cloned image often keeps the OS machine id too. So the node id is certainly unique only if the node has had peers
-    since the current boot. Call this before `create_identity_for_new_run`, which overwrites the stored boot id.
+    Clones often share /etc/machine-id too, so that file cannot rule this out. A stored id is trusted only if it was
+    saved during the current boot, and the node has had peers.
+
+    Call this before `create_identity_for_new_run`, which overwrites the stored boot id.
     """
     stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
     return stored is not None and not (has_peers and stored.boot == _boot_fingerprint())
@@ -55,10 +60,14 @@ def _boot_fingerprint() -> str:
 
 
 def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> Identity:
-    """Returns and saves the identity for this run of the agent: the stored node id, with a higher generation number.
+    """Returns and saves the identity for this run of the agent: its node id and its generation.
 
-    A new node id is created if the identity file is missing or damaged, if it was copied from another machine, or if
-    the generation has reached its maximum.
+    The generation is a number that increases with each start of the agent. The node id stays the same, except in these
+    cases:
+
+    - The identity file is missing or damaged.
+    - The file was copied from another machine.
+    - The generation has reached its maximum.
     """
     stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
     machine = machine_id()
@@ -70,8 +79,8 @@ def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> I
     if stored is None or stored.generation >= GENERATION_CAP:
         stored = StoredIdentity(node_id=secrets.token_bytes(16), generation=0, machine=machine)
 
-    # Make the generation at least the current time. The next run then gets a higher generation even if this one is
-    # never saved, unless the wall clock goes back.
+    # The generation must increase with each agent start, even if saving it fails. So make it at least the current time,
+    # which is higher at the next start unless the wall clock goes back.
     generation = max(stored.generation + 1, min(unix_ms, GENERATION_CAP))
     identity = Identity(node_id=stored.node_id, generation=generation, boot_id=secrets.token_bytes(8))
     try:
@@ -85,7 +94,7 @@ def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> I
 
 
 def save_identity(state: StateDirectory | None, identity: Identity) -> None:
-    """Writes the node id and generation to the state directory. Does nothing if there is no state directory."""
+    """Saves the node id and the counter of agent starts (`generation`), if there is a state directory."""
     if state is not None:
         value = {
             "node_id": identity.node_id.hex(),

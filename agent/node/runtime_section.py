@@ -34,7 +34,7 @@ _MAX_ROWS = 256
 
 
 @as_check({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
-def _check_printable_text(value: object, path: str) -> str:
+def _validate_printable_text(value: object, path: str) -> str:
     if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _TEXT_CHARACTERS:
         raise ValueRefused(path, f"printable text of 1 to {_TEXT_CHARACTERS} characters", value)
     return value
@@ -46,26 +46,26 @@ _LABEL_MAP = map_of(Check(check_key, {"type": "string"}), _LABEL_VALUE, max_item
 
 
 @as_check(_LABEL_MAP.schema)
-def _check_labels(value: object, path: str) -> Mapping[str, CapValue]:
+def _validate_worker_labels(value: object, path: str) -> Mapping[str, CapValue]:
     return MappingProxyType(_LABEL_MAP(value, path))
 
 
-# The validators for the fields of a `Runtime` that the publishing client supplies, in their order on the wire.
+# The validators for the fields that a client supplies when it publishes a worker or other server, in wire order.
 FIELDS: Mapping[str, Check] = {
     "name": check_name,
     "instance": check_name,
-    "handle": _check_printable_text,
+    "handle": _validate_printable_text,
     "roles": _NAME_LIST,
     "actors": _NAME_LIST,
-    "labels": _check_labels,
+    "labels": _validate_worker_labels,
     "slots": or_null(integer(0, (1 << 31) - 1)),
 }
-# The validators for all fields of a `Runtime` on the wire: those that the client supplies, then those that the agent
-# adds.
+# The validators for all gossiped fields of a worker, in wire order. The client's fields come first, and the fields that
+# the agent adds follow.
 ROW_FIELDS: Mapping[str, Check] = {
     **FIELDS,
-    "user": or_null(_check_printable_text),
-    "claim_id": or_null(_check_printable_text),
+    "user": or_null(_validate_printable_text),
+    "claim_id": or_null(_validate_printable_text),
     "started": or_null(integer(-INT_MAX, INT_MAX)),
     "is_unconfirmed": flag,
     "ends_with_agent": flag,
@@ -75,16 +75,14 @@ _ROW = row_of(ROW_FIELDS, required=len(FIELDS))
 
 @attrs.frozen
 class RuntimesPayload:
-    """The gossiped list of the workers and other runtimes on one node, grouped by state.
-
-    `runtimes` lists the runtimes that are ready to serve. `avoiding` holds reports in which this node's proxies name
-    the workers that they send no requests to.
-    """
+    """The gossiped list of what runs on one node, such as workers and Ray instances, grouped by state."""
 
     runtimes: tuple[Runtime, ...] = ()
+    """The workers and other servers that are ready to serve requests."""
     starting: tuple[Runtime, ...] = ()
     supervisors: tuple[Runtime, ...] = ()
     avoiding: tuple[Runtime, ...] = ()
+    """Reports from this node's proxies. Each report names workers to which a proxy has stopped sending requests."""
 
     def encode(self) -> bytes:
         arrays = [self.runtimes, self.starting, self.supervisors]
@@ -103,7 +101,7 @@ class RuntimesPayload:
 
 
 def runtime_descriptions_size_bytes(runtimes: Iterable[Runtime]) -> int:
-    """Returns the encoded size of the runtimes in gossip, counting only the fields that their clients supplied."""
+    """Returns the bytes that these workers take up in gossip, not counting the fields that the agent adds."""
     return len(encode_msgpack([[encode_runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
 
 
@@ -120,13 +118,13 @@ def _decode_runtime_row_or_none(row: object, path: str) -> Runtime | None:
     try:
         key = encode_msgpack(row)
         return _RUNTIME_CACHE.get(key) or _RUNTIME_CACHE.setdefault(key, decode_runtime_row(row, path))
-    # Catch ValueError too, because msgpack can decode values that are nested too deeply for it to encode again.
+    # Re-encoding the row raises ValueError if it is nested too deeply, even though msgpack was able to decode it.
     except (ValueRefused, ValueError):
         return None
 
 
-# A cache of the decoded runtimes that are still in use, keyed by their encoded bytes. A node's updated list repeats
-# most entries, and these need not be validated again.
+# Caches decoded worker entries by their encoded bytes. A node gossips its whole list after each change, so most entries
+# have been validated before.
 _RUNTIME_CACHE: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
 _ROWS = list_of(Check(_decode_runtime_row_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

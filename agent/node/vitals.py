@@ -28,7 +28,8 @@ _NUMERIC_FIELDS = tuple(field.name for field in attrs.fields(NodeVitals) if fiel
 async def sample_periodically(sample: Callable[[], None], next_wakeup_time: Callable[[float], float]) -> None:
     """Calls `sample` now, and then about once a second. A sample takes less than 1 ms, so it needs no thread.
 
-    `next_wakeup_time` converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
+    Each wakeup of the process costs CPU time. So `next_wakeup_time` is given the desired delay, and returns a nearby
+    time at which the process wakes up anyway.
     """
     while True:
         sample()
@@ -54,7 +55,8 @@ def to_gossip_vitals(samples: Mapping[str, CapValue], reserved_mb: int) -> Vital
 def to_placement_vitals(vitals: Vitals) -> NodeVitals:
     """Converts a node's gossiped measurements, such as load and free memory, to the form used for placing work.
 
-    A level, such as a thermal state, that only newer releases know becomes None.
+    Enumerated values, such as the thermal state, are gossiped as numbers. A number that this release does not know
+    becomes None.
     """
     fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMERIC_FIELDS}
     for name, level_names in _LEVEL_NAMES.items():

@@ -56,9 +56,9 @@ def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> G
 
 @attrs.define
 class ClaimedGpuProcessTracker:
-    """Tracks the processes on one GPU that started while the GPU was claimed, and so are attributed to a claim.
+    """Tracks the processes that started on a GPU while the GPU was claimed, and so presumably belong to a claim.
 
-    `pids` contains those of the processes that are still computing on the GPU.
+    `pids` has the ids of the tracked processes that are still computing on the GPU.
     """
 
     pids: AbstractSet[int] = frozenset[int]()
@@ -67,8 +67,8 @@ class ClaimedGpuProcessTracker:
 
     def update_from_measurement(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
         """Updates `pids`, given the processes that are now computing on the GPU and whether the GPU is claimed."""
-        # Attribute new processes to a claim also in the first measurement after the claim has ended, because a process
-        # may not have shown up earlier.
+        # A process may start just before its claim ends, and show up only in the next measurement. So count new
+        # processes as the claim's for one more measurement after the claim has ended.
         if is_claimed or self._was_claimed:
             self.pids = computing_pids - self._unrelated_pids
         else:

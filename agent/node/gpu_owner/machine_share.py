@@ -24,20 +24,21 @@ SHARING_SINCE = "0.6.0"
 
 
 class SharedMachineUsage(NamedTuple):
-    """The corrections that this agent makes to its resource accounting because other agents run on the same machine.
-
-    `granted` is the part of this agent's CPUs and memory that the other agents have granted to claims.
-    `unclaimed_used_mb` is the memory used by processes without a claim, as reported by the agents that have memory
-    claims. `reserved_gpu_indexes` has the indexes of the GPUs that the machine's system agent has reserved.
-    """
+    """The resources that this agent cannot hand out because other agents run on the same machine."""
 
     granted: PoolAmounts = ()
+    """How much of this agent's CPUs and memory the other agents have already handed out to claims."""
     unclaimed_used_mb: int | None = None
+    """The MiB of memory used by processes without a claim. Only agents that have memory claims are asked for this."""
     reserved_gpu_indexes: tuple[int, ...] = ()
+    """The GPUs that the machine's system agent excludes from claims with the setting `reserve.gpus`."""
 
 
 class AgentOnMachine(NamedTuple):
-    """One of the agents on this machine, with its gossiped node data and the origin of its operator-set labels."""
+    """One of the agents on this machine, with the data that it has gossiped.
+
+    `sources` has an entry for each of the agent's labels that an operator has set by hand.
+    """
 
     neighbour: NeighbourAgent
     node: NodeRecord
@@ -65,13 +66,11 @@ class AgentOnMachine(NamedTuple):
         return self.hostname is not None and self.hostname == other.hostname
 
     def reserves_gpu(self, gpu_key: str, me: AgentOnMachine) -> bool:
-        """Returns True if this system agent has excluded the GPU `gpu_key` from claims with the setting `reserve.gpus`.
-
-        Agents before shoal 0.6.0 do not gossip which GPUs they reserve. For such an agent, the GPU counts as reserved
-        if the agent runs on the same host as `me`, has some reserved GPU, and does not compete to own this GPU.
-        """
+        """Returns True if this system agent keeps all work off the GPU `gpu_key` with the setting `reserve.gpus`."""
         if not is_older(self.node.version, SHARING_SINCE):
             return gpu_key in self.neighbour.ownership.reserved
+        # Before shoal 0.6.0, an agent does not gossip the ids of its reserved GPUs. If such an agent on this host has
+        # reserved some GPU, and does not list this GPU as claimable, assume that it has reserved this GPU.
         gpus = (self.node.usage and self.node.usage.gpus) or ()
         has_reserved = any(gpu.is_reserved and not gpu.fault for gpu in gpus)
         return has_reserved and self.is_on_same_host(me) and self.neighbour.gpu_status(gpu_key) is None
@@ -131,7 +130,10 @@ def sum_neighbour_grants(me: AgentOnMachine, neighbours: Sequence[AgentOnMachine
 
 
 def _is_under_same_cgroup_limit(me: AgentOnMachine, other: AgentOnMachine) -> bool:
-    """Returns True if both agents have the same capacity, and are not known to be in different cgroup namespaces."""
+    """Guesses whether two agents run under the same cgroup limit on CPUs and memory, as in one container.
+
+    The agents must have equal capacity. They must also have the same cgroup namespace, if `other` reports one.
+    """
     return other.capacity == me.capacity and other.neighbour.ownership.cgroups in ("", me.neighbour.ownership.cgroups)
 
 
@@ -140,9 +142,10 @@ def _int_label_or_zero(node: NodeRecord, label: str) -> int:
 
 
 def governing_system_agents(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
-    """Returns the system agents on this machine whose restrictions apply to `me`, if `me` is embedded in a program.
+    """Returns the machine's system agents, whose cordon and reserved GPUs an agent embedded in a program obeys.
 
-    A stopped system agent is included unless another system agent is running with the same host name.
+    Returns [] if `me` is not embedded. A system agent that has stopped still counts, until another system agent runs
+    under the same host name.
     """
     system_agents = [other for other in others if me.is_embedded and not other.is_embedded]
     running_hostnames = [other.hostname for other in system_agents if other.neighbour.is_living]
@@ -150,9 +153,10 @@ def governing_system_agents(me: AgentOnMachine, others: Sequence[AgentOnMachine]
 
 
 def find_system_agent_to_follow(me: AgentOnMachine, system_agents: Sequence[AgentOnMachine]) -> NodeRecord | None:
-    """Returns the system agent on this host whose cordon and drain the embedded agent `me` adopts, or None.
+    """Returns the system agent on this host, so that the embedded agent `me` can copy its cordon or drain.
 
-    Returns None if several system agents are running, because they then form a cluster on one host.
+    Returns None if there is no system agent. Also returns None if several are running, because none of them then stands
+    for the whole host.
     """
     nodes = [agent.node for agent in system_agents if agent.is_on_same_host(me)]
     if sum(node.state.is_living for node in nodes) > 1:

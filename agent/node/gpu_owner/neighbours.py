@@ -15,36 +15,37 @@ from .section import GpuOwnershipStatus, OwnershipPayload
 
 @attrs.define
 class NeighbourAgent:
-    """What this agent knows about another agent on the same machine.
-
-    `is_listed` says that gossip still lists the other agent as a member, and `is_living` that it is alive or suspect.
-    `ended_at` is the time at which this agent concluded that the other agent had exited, or None.
-    """
+    """What the local agent knows about another agent on the same machine."""
 
     node_id: str
     generation: int
     ownership: OwnershipPayload
     is_living: bool = True
+    """True if the other agent's SWIM state is alive or suspect."""
     is_listed: bool = True
+    """True if the other agent is still in the gossip membership table, in any state."""
     ended_at: float | None = None
+    """The time at which the local agent concluded that the other agent had exited, or None."""
     vacated_gpu_keys: set[str] = attrs.field(factory=set[str])
-    """The hashed ids of the GPUs on which no work of this exited agent is left.
+    """The hashed ids of the GPUs that the other agent's jobs have stopped using since that agent exited.
 
-    Processes that appear on these GPUs later are not attributed to the exited agent.
+    The jobs of an agent can outlive it. Once they are gone from a GPU, any new process there must be someone else's.
     """
 
     def update_liveness(self, namespace: str, present_node_ids: Container[str], now: float) -> None:
-        """Decides whether the other agent has exited, and sets or clears `ended_at` accordingly.
+        """Decides whether another agent on this machine has exited, and sets or clears `ended_at` accordingly.
 
-        `namespace` is the local agent's network namespace. `present_node_ids` are the nodes that show that they are
-        running by keeping an abstract Unix socket bound in that namespace.
+        Each running agent keeps an abstract Unix socket bound, which is visible only in its own network namespace.
+        `present_node_ids` are the agents whose sockets are visible in `namespace`, the local agent's namespace.
         """
         if not self.ownership.is_embedded:
-            # Treat a system agent as running until gossip forgets it, because it keeps its claims across a restart.
+            # A standalone agent keeps its claims across a restart. So treat it as running until gossip forgets it.
             is_running = self.is_listed
         elif namespace and namespace == self.ownership.namespace:
+            # The other agent is embedded in a program, and its socket disappears as soon as that program exits.
             is_running = self.node_id in present_node_ids
         else:
+            # The other agent's socket cannot be seen from here, so rely on gossip's failure detector.
             is_running = self.is_living
         if is_running:
             self.ended_at, self.vacated_gpu_keys = None, set()
@@ -57,7 +58,7 @@ class NeighbourAgent:
         )
 
     def may_have_claims_on_gpu(self, gpu: GpuOwnershipStatus, now: float) -> bool:
-        """Returns True if a claim that this agent granted on the GPU may still be in use.
+        """Returns True if a client of this neighbouring agent may still be using a claim on the GPU.
 
         After the agent has exited, a client may go on using its claim until the lease expires.
         """

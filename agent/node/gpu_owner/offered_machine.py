@@ -10,10 +10,10 @@ from ..record.record_manager import NodeRecordManager
 
 
 class ClaimableHardware:
-    """Gives the claim manager this machine's hardware and measurements, without the GPUs that other agents own.
+    """The hardware that this agent may hand out to claims: the machine, minus the GPUs that other agents own.
 
-    `other_owners` maps the identity of each hidden GPU to the node id of the agent that owns it. This class implements
-    the protocol `MeasurementSource`.
+    `other_owners` maps the id of each excluded GPU to the node id of its owner. The claim manager reads this object as
+    its `MeasurementSource`.
     """
 
     def __init__(self, record_manager: NodeRecordManager) -> None:

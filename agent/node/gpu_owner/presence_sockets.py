@@ -24,15 +24,13 @@ _SOCKET_NAME_PATTERN = re.compile(rb" @shoal-gpu/(\w+)/(\w+)/(\w+)/([01])([01])$
 
 
 class PresenceAnnouncement(NamedTuple):
-    """The facts that an agent announces to other local agents in the name of one abstract Unix socket.
-
-    `gpu` is a hash that identifies one of the agent's GPUs, or else its host. `cluster` is a hash that identifies its
-    cluster. `has_peer_addresses` is True if the agent knows addresses of other nodes.
-    """
+    """The facts that an agent encodes in the name of an abstract Unix socket, for other local agents to read."""
 
     gpu: str
+    """A hash that identifies one of the agent's GPUs, or the agent's host if the socket is not about a GPU."""
     node_id: str
     cluster: str
+    """A hash that identifies the agent's cluster."""
     is_embedded: bool
     has_peer_addresses: bool
 
@@ -67,10 +65,9 @@ class PresenceSockets:
         return True
 
     def list_other_agents(self) -> list[PresenceAnnouncement] | None:
-        """Returns what the other agents on this machine announce in the names of their Unix sockets.
+        """Finds the other agents on this machine by reading the names of their Unix sockets from /proc/net/unix.
 
-        Returns None if /proc/net/unix is unreadable. Also returns None if that file lists none of this agent's own
-        sockets, because the list is then unreliable.
+        Returns None if that file is unreadable or unreliable.
         """
         try:
             names = _SOCKET_NAME_PATTERN.findall(Path("/proc/net/unix").read_bytes())
@@ -83,6 +80,7 @@ class PresenceSockets:
             for gpu, node_id, cluster, is_embedded, has_peers in names
         ]
         others = [presence for presence in listed if presence not in self._bound]
+        # The file should list this agent's own sockets too. If it lists none of them, it cannot be trusted.
         return others if len(others) < len(listed) else None
 
     def close(self) -> None:

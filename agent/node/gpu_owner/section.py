@@ -13,7 +13,8 @@ from ....capabilities.values.checks import Check, flag, integer, list_of, row_of
 from ....placement.resources.usage import MAX_GPUS
 from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
-# The maximum number of seconds for which the leases granted by an exited agent keep other agents from taking its GPU.
+# After an agent exits, the other agents wait for its leases on a GPU to expire before they take the GPU over. This is
+# the longest such wait, in seconds.
 MAX_LEASE_SECONDS = 3600
 _KEY_BYTES = 6
 _PATH_BYTES = 4096
@@ -25,17 +26,18 @@ def short_digest(name: str) -> str:
 
 
 class GpuOwnershipStatus(NamedTuple):
-    """What an agent gossips about one GPU that it has detected. `key` is a hash of the GPU's identity.
+    """What an agent gossips about one GPU that it has detected.
 
-    `is_in_use` is True if the GPU has claims, or still runs processes of earlier claims. `lease_s` is the number of
-    seconds by which a claim on the GPU can outlive the agent. Only agents that are embedded in a program fill in these
-    two fields.
+    Only agents that are embedded in a program fill in `is_in_use` and `lease_s`.
     """
 
     key: str
+    """A hash of the GPU's stable id, such as its UUID."""
     is_owned: bool = True
     is_in_use: bool = False
+    """True if the GPU has claims, or still runs processes of earlier claims."""
     lease_s: int = 0
+    """The seconds for which a claim on the GPU may stay in use after the agent has exited."""
 
 
 class OwnershipPayload(NamedTuple):
@@ -44,17 +46,17 @@ class OwnershipPayload(NamedTuple):
     owners: tuple[str, ...] = ()
     """The node ids of the other agents that own GPUs which this agent has also detected."""
     machine: str = ""
-    """A hash of the kernel's boot id. It identifies the machine, because most containers share it with their host."""
+    """A hash of the kernel's boot id, which identifies the machine. Most containers have their host's boot id."""
     gpus: tuple[GpuOwnershipStatus, ...] = ()
     is_embedded: bool = False
     namespace: str = ""
-    """The network namespace of the abstract Unix sockets that show that the agent is running; "" if it has none."""
+    """The network namespace in which other agents can see this agent's abstract Unix sockets; "" if it has none."""
     socket: str = ""
     """The path of the agent's local socket. The processes of the agent's jobs are tagged with this path."""
     sole_user: str = ""
-    """The only user whose jobs should be placed on this embedded agent; "" if the jobs of all users may be."""
+    """If set, an agent embedded in a program should get only this user's jobs. "" allows the jobs of all users."""
     follows: str = ""
-    """The node id of the system agent whose cordon and drain this embedded agent adopts."""
+    """An agent embedded in a program copies the cordon or drain of the machine's system agent, which has this id."""
     reserved: tuple[str, ...] = ()
     """The hashed identities of the GPUs that are listed in the agent's setting `reserve.gpus`."""
     cgroups: str = ""
@@ -73,16 +75,16 @@ class OwnershipPayload(NamedTuple):
 
 
 def decode_node_record_fields(data: bytes) -> dict[str, Any]:
-    """Extracts the fields for a `NodeRecord` from a node's gossiped GPU ownership data; returns {} if it is malformed.
+    """Decodes what a node gossips about sharing its machine with other agents, as fields of a `NodeRecord`.
 
-    The list of GPUs is skipped, because agents on other machines do not need it.
+    Returns {} if the data is malformed. The list of GPUs is skipped, because agents on other machines do not need it.
     """
     try:
         payload = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
     except PayloadError:
         return {}
-    # Limit whose jobs may run on the node: None admits every user, a name admits that user and root, and "" admits
-    # nobody.
+    # `job_user` says whose jobs may run on the node. None allows every user, a name allows that user and root, and ""
+    # allows nobody.
     is_embedded_without_socket = payload.is_embedded and not payload.socket
     job_user = "" if is_embedded_without_socket else (payload.sole_user or None)
     return {
