@@ -41,22 +41,21 @@ def encode_server_rows(
     models are left out first.
     """
     # Add the servers first, each with an empty list of models.
-    rows: dict[EngineServer, list[Any]] = {}
+    model_rows_by_server: dict[EngineServer, list[Any]] = {}
     for server in servers:
-        row: list[Any] = [server.engine, server.url, []]
         # Allow 2 more bytes, because the msgpack header of the list of models grows when the list gets long.
-        bytes_left -= encoded_size(row) + 2
+        bytes_left -= encoded_size([server.engine, server.url, []]) + 2
         if bytes_left >= 0:
-            rows[server] = row
+            model_rows_by_server[server] = []
 
     # Spend the remaining bytes on models, starting with the loaded models of all servers.
-    models = ((model, row[2]) for server, row in rows.items() for model in server.models)
-    for model, models_of_server in sorted(models, key=lambda pair: not pair[0].loaded):
-        fields = [getattr(model, name) for name in _MODEL_FIELDS]
-        bytes_left -= encoded_size(fields)
+    models = ((model, model_rows) for server, model_rows in model_rows_by_server.items() for model in server.models)
+    for model, model_rows in sorted(models, key=lambda pair: not pair[0].loaded):
+        model_row = [getattr(model, name) for name in _MODEL_FIELDS]
+        bytes_left -= encoded_size(model_row)
         if bytes_left >= 0:
-            models_of_server.append(fields)
-    return list(rows.values())
+            model_rows.append(model_row)
+    return [[server.engine, server.url, model_rows] for server, model_rows in model_rows_by_server.items()]
 
 
 def decode_server_rows(value: object) -> tuple[EngineServer, ...]:

@@ -17,6 +17,9 @@ from ...capabilities.values.devices import DeviceGroup, minor_cards
 # A device number that matches no Intel GPU, used to hide them all. An empty ZE_AFFINITY_MASK would not work, because
 # Level Zero reads it as "all devices".
 _NO_INTEL_DEVICE = "9999"
+_HIDE_INTEL_GPUS = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
+# Hiding AMD GPUs takes both variables. Ray refuses to run with only the first, and PyTorch still counts one GPU.
+_HIDE_AMD_GPUS = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
 _NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 
 
@@ -101,32 +104,33 @@ def describe_small_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | s
 
 def gpu_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
     """Returns the environment variables that let a program see only the given GPUs, which must all have one vendor."""
-    # Set both AMD variables, because Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES. Also, PyTorch counts
-    # an empty ROCR_VISIBLE_DEVICES as one GPU.
-    hide_amd = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
-    hide_intel = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
     if not devices:
-        return {"CUDA_VISIBLE_DEVICES": "", **hide_amd, **hide_intel, **_NO_VULKAN}
+        return {"CUDA_VISIBLE_DEVICES": "", **_HIDE_AMD_GPUS, **_HIDE_INTEL_GPUS, **_NO_VULKAN}
     selectors = ",".join(device.selector for device in devices)
-    # Start by hiding all GPUs. Set HIP_VISIBLE_DEVICES only if the machine has an AMD GPU, because programs that
-    # support both vendors may compare it with CUDA_VISIBLE_DEVICES.
-    hide_all = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **hide_intel}
-    hide_all |= hide_amd if "amd" in devices[0].machine_vendors else {}
+    hide_all = _env_vars_to_hide_all_gpus(devices[0].machine_vendors)
     match devices[0].group.vendor:
         case "nvidia" | None:
             variables = hide_all | {"CUDA_VISIBLE_DEVICES": selectors}
         case "amd":
-            # Number the GPUs from 0 for HIP, which sees only the GPUs that ROCR_VISIBLE_DEVICES selects. Leave
-            # CUDA_VISIBLE_DEVICES unset, because HIP reads that variable too.
+            # AMD's HIP library sees only the GPUs in ROCR_VISIBLE_DEVICES, and renumbers them from 0. HIP also reads
+            # CUDA_VISIBLE_DEVICES, so leave that variable unset.
             hip_indexes = ",".join(map(str, range(len(devices))))
-            variables = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": hip_indexes, **hide_intel}
+            variables = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": hip_indexes, **_HIDE_INTEL_GPUS}
         case "intel":
-            # Select the COMPOSITE hierarchy, because otherwise ZE_AFFINITY_MASK numbers a GPU's tiles instead of whole
-            # GPUs.
+            # An Intel GPU can consist of several tiles. COMPOSITE makes the mask number whole GPUs instead of tiles.
             variables = hide_all | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
         case _:
             variables = hide_all
     return variables | _vulkan_visibility_env_vars(devices)
+
+
+def _env_vars_to_hide_all_gpus(machine_vendors: Sequence[str | None]) -> dict[str, str]:
+    variables = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **_HIDE_INTEL_GPUS}
+    # Programs that support both NVIDIA and AMD may compare HIP_VISIBLE_DEVICES with CUDA_VISIBLE_DEVICES. So set
+    # HIP_VISIBLE_DEVICES only if the machine has an AMD GPU to hide.
+    if "amd" in machine_vendors:
+        variables |= _HIDE_AMD_GPUS
+    return variables
 
 
 def _vulkan_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:

@@ -62,22 +62,9 @@ def _boot_fingerprint() -> str:
 def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> Identity:
     """Returns and saves the identity for this run of the agent: its node id and its generation.
 
-    The generation is a number that increases with each start of the agent. The node id stays the same, except in these
-    cases:
-
-    - The identity file is missing or damaged.
-    - The file was copied from another machine.
-    - The generation has reached its maximum.
+    The generation is a number that increases with each start of the agent.
     """
-    stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
-    machine = machine_id()
-
-    # Discard an identity that was copied from another machine.
-    if state is not None and stored is not None and machine and stored.machine not in ("", machine):
-        state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
-        stored = None
-    if stored is None or stored.generation >= GENERATION_CAP:
-        stored = StoredIdentity(node_id=secrets.token_bytes(16), generation=0, machine=machine)
+    stored = _load_identity_or_create_node_id(state)
 
     # The generation must increase with each agent start, even if saving it fails. So make it at least the current time,
     # which is higher at the next start unless the wall clock goes back.
@@ -91,6 +78,27 @@ def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> I
         # Only warn about a temporary error, because the write is retried later.
         state.warnings.append(("state.not_stored", {"error": error.message}))
     return identity
+
+
+def _load_identity_or_create_node_id(state: StateDirectory | None) -> StoredIdentity:
+    """Returns the identity from the agent's previous run, or a new identity with a random node id.
+
+    A new identity is needed in these cases:
+
+    - The identity file is missing or damaged.
+    - The file was copied from another machine.
+    - The number that increases with each agent start (`generation`) has reached its maximum.
+    """
+    stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
+    machine = machine_id()
+
+    # Discard an identity that was copied from another machine.
+    if state is not None and stored is not None and machine and stored.machine not in ("", machine):
+        state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
+        stored = None
+    if stored is None or stored.generation >= GENERATION_CAP:
+        return StoredIdentity(node_id=secrets.token_bytes(16), generation=0, machine=machine)
+    return stored
 
 
 def save_identity(state: StateDirectory | None, identity: Identity) -> None:

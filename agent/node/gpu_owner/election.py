@@ -31,27 +31,33 @@ class GpuContender(NamedTuple):
 def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
     """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it.
 
-    A system agent runs as its own process, and an embedded agent runs inside a user's program. In comparisons between
-    agents, the smaller agent has the higher priority.
+    Only the owner hands a GPU out, so that two agents do not give it to two jobs. An agent is either a system agent (a
+    process of its own), or is embedded in a user's program. Agents sort by priority, so `min` picks the best.
     """
     # Never give up a GPU that this agent is using.
     if me.is_in_use:
         return None
     owners = [other for other in others if other.owns]
 
-    # A system agent yields only to an embedded agent that owns the GPU. System agents do not yield to each other,
-    # because running several on one machine is the operator's choice.
+    # A system agent waits for an embedded owner to give the GPU up. It ignores other system agents, because an operator
+    # who runs several on one machine does so on purpose.
     if not me.is_embedded:
-        return min((other for other in owners if other.is_embedded), default=None)
+        embedded_owners = [other for other in owners if other.is_embedded]
+        return min(embedded_owners, default=None)
 
-    # An embedded owner yields to a second owner that is using the GPU or has priority, or else to a system agent. A GPU
-    # can have two owners after two clusters have merged.
     if me.owns:
+        # After two clusters merge, the GPU may have a second owner. Yield if that owner uses the GPU or has priority.
         stronger_owners = [other for other in owners if other.is_in_use or other < me]
-        return min(stronger_owners or [other for other in others if not other.is_embedded], default=None)
+        if stronger_owners:
+            return min(stronger_owners)
+        # Hand the idle GPU over to a system agent, if there is one.
+        system_agents = [other for other in others if not other.is_embedded]
+        return min(system_agents, default=None)
 
-    # Any other embedded agent yields to a current owner, or else to an agent with higher priority.
-    return min(owners or [other for other in others if other < me], default=None)
+    # This embedded agent does not own the GPU. Leave the GPU to its owner, or else to an agent with higher priority.
+    if owners:
+        return min(owners)
+    return min((other for other in others if other < me), default=None)
 
 
 @attrs.define

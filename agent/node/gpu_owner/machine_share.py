@@ -77,32 +77,35 @@ class AgentOnMachine(NamedTuple):
 
 
 def agents_sharing_capacity(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
-    """Returns the other running agents on this host whose grants reduce the CPUs and memory that `me` can grant.
+    """Returns the other running agents on this host that hand out the same CPUs and memory as `me`."""
+    return [other for other in others if _must_share_capacity(me, other) and _is_separate_running_agent(me, other)]
 
-    Two system agents never share capacity, because running several on one host is the operator's choice. Nor do two
-    agents if an operator has set the capacity of either with labels.
-    """
-    return [
-        other
-        for other in others
-        if other.is_on_same_host(me)
-        and (me.is_embedded or other.is_embedded)
-        and _CAPACITY_LABELS.isdisjoint((*me.sources, *other.sources))
-        and other.neighbour.is_living
-        and other.neighbour.ended_at is None
-        and other.node.addr != me.node.addr  # An agent with the same address is an earlier run of this agent.
-    ]
+
+def _must_share_capacity(me: AgentOnMachine, other: AgentOnMachine) -> bool:
+    """Returns True if two agents must count each other's claims, so that they do not overbook their common host."""
+    if not other.is_on_same_host(me):
+        return False
+    # An operator who runs several standalone agents on one host does so on purpose, so leave those agents independent.
+    if not me.is_embedded and not other.is_embedded:
+        return False
+    is_capacity_set_by_operator = not _CAPACITY_LABELS.isdisjoint((*me.sources, *other.sources))
+    return not is_capacity_set_by_operator
+
+
+def _is_separate_running_agent(me: AgentOnMachine, other: AgentOnMachine) -> bool:
+    is_running = other.neighbour.is_living and other.neighbour.ended_at is None
+    # An agent with the same address is an earlier run of this agent.
+    return is_running and other.node.addr != me.node.addr
 
 
 def sum_neighbour_grants(me: AgentOnMachine, neighbours: Sequence[AgentOnMachine]) -> SharedMachineUsage:
-    """Returns how much of this agent's CPUs and memory the other agents on the machine have granted to claims.
+    """Returns how much of this agent's CPUs and memory the other agents on the machine have handed out to claims.
 
-    An agent under a cgroup limit, as in a container, has only part of the machine. Grants by agents outside that limit
-    count against this agent only once they exceed the remainder of the machine.
+    This agent may be confined to part of the machine by a cgroup limit, as in a container. So the claims inside and
+    outside that limit are added up separately.
     """
-    # Add up the grants of the agents inside and outside this agent's cgroup limit separately.
-    granted_inside = Counter[str]()
-    granted_outside = Counter[str]()
+    claimed_inside = Counter[str]()
+    claimed_outside = Counter[str]()
     unclaimed_usage_reports_mb: list[int] = []
     for other in neighbours:
         usage = other.node.usage
@@ -110,23 +113,35 @@ def sum_neighbour_grants(me: AgentOnMachine, neighbours: Sequence[AgentOnMachine
             continue
         claimed = dict(usage.claimed)
         if _is_under_same_cgroup_limit(me, other):
-            granted_inside.update(claimed)
+            claimed_inside.update(claimed)
             if claimed.get(MEMORY):
+                # The other agent also reports how much memory is used by processes that have no claim.
                 unclaimed_usage_reports_mb.append(usage.foreign_mb)
         else:
-            granted_outside.update(claimed)
+            claimed_outside.update(claimed)
 
-    # Count all grants inside the limit, and the outside grants that do not fit into the remainder of the machine.
+    taken = _capacity_taken_by_other_agents(me, claimed_inside, claimed_outside)
+    return SharedMachineUsage(granted=taken, unclaimed_used_mb=min(unclaimed_usage_reports_mb, default=None))
+
+
+def _capacity_taken_by_other_agents(
+    me: AgentOnMachine, claimed_inside: Counter[str], claimed_outside: Counter[str]
+) -> PoolAmounts:
+    """Returns the CPUs and memory that `me` loses to other agents' claims inside and outside its cgroup limit.
+
+    Claims inside the limit count in full. Claims outside use up the rest of the machine first. For example, if `me` is
+    limited to 4 of 16 CPUs, outside claims on 13 CPUs take 1 CPU from `me`.
+    """
     machine_capacity = {
         CPUS: MILLI_PER_UNIT * _int_label_or_zero(me.node, "cpu_count"),
         MEMORY: _int_label_or_zero(me.node, "ram_mb"),
     }
-    granted: dict[str, int] = {}
+    taken: dict[str, int] = {}
     for resource, own_capacity in me.capacity.items():
-        remainder = max(0, machine_capacity[resource] - own_capacity)
-        overflow = max(0, granted_outside[resource] - remainder)
-        granted[resource] = min(own_capacity, granted_inside[resource] + overflow)
-    return SharedMachineUsage(amounts_of(granted), min(unclaimed_usage_reports_mb, default=None))
+        rest_of_machine = max(0, machine_capacity[resource] - own_capacity)
+        overflow = max(0, claimed_outside[resource] - rest_of_machine)
+        taken[resource] = min(own_capacity, claimed_inside[resource] + overflow)
+    return amounts_of(taken)
 
 
 def _is_under_same_cgroup_limit(me: AgentOnMachine, other: AgentOnMachine) -> bool:

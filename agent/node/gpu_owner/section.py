@@ -83,16 +83,19 @@ def decode_node_record_fields(data: bytes) -> dict[str, Any]:
         payload = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
     except PayloadError:
         return {}
-    # `job_user` says whose jobs may run on the node. None allows every user, a name allows that user and root, and ""
-    # allows nobody.
-    is_embedded_without_socket = payload.is_embedded and not payload.socket
-    job_user = "" if is_embedded_without_socket else (payload.sole_user or None)
     return {
         "gpu_owners": payload.owners,
         "is_embedded": payload.is_embedded,
-        "job_user": job_user,
+        "job_user": _user_allowed_to_run_jobs(payload),
         "follows": payload.follows,
     }
+
+
+def _user_allowed_to_run_jobs(payload: OwnershipPayload) -> str | None:
+    """Returns the only user besides root whose jobs may run on the node. None means every user, and "" nobody."""
+    if payload.is_embedded and not payload.socket:
+        return ""
+    return payload.sole_user or None
 
 
 _SHORT_TEXT = text(64, empty=True)
