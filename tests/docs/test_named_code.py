@@ -1,0 +1,95 @@
+"""The modules, classes and functions that the maintainers' pages name exist, and are where the pages say."""
+
+import ast
+import functools
+import re
+from pathlib import Path
+
+import pytest
+
+TREE = Path(__file__).parents[2]
+PACKAGES = ("agent", "capabilities", "gossip", "placement")
+PAGES = (
+    "docs/internals/architecture.md",
+    "docs/internals/contributing.md",
+    "docs/reference/glossary.md",
+    *(f"{package}/README.md" for package in PACKAGES),
+)
+
+# A module with its folder and without `.py`, such as `cluster/roster`. test_tables.py checks the paths with `.py`.
+MODULE = re.compile(r"`((?:\w+/)+\w+)`")
+# A name, perhaps dotted, and perhaps with the arguments of a call.
+NAME = re.compile(r"`@?([A-Za-z_][\w.]*)(?:\([^`]*\))?`")
+# A name that is followed by its place, as in "`show` in `api/calls/nodes.py`".
+NAME_WITH_PLACE = re.compile(r"`([A-Za-z_][\w.]*)`\s+(?:in\s+|of\s+|\()`((?:\w+/)*\w+\.py|(?:\w+/)+)`")
+# Other words in code marks, such as `pack` or `ulimit`, cannot be told from values and programs.
+LOOKS_LIKE_CODE = re.compile(r"_|^[A-Z][a-z]")
+FILE_SUFFIXES = ("py", "md", "toml", "json", "txt", "c", "sock")
+
+
+@functools.cache
+def sources():
+    """Returns the text of each Python file by its path from the top of the tree, with a leading slash."""
+    paths = (path for folder in (*PACKAGES, "tests") for path in (TREE / folder).rglob("*.py"))
+    return {f"/{path.relative_to(TREE)}": path.read_text(encoding="utf-8") for path in paths if path != Path(__file__)}
+
+
+@functools.cache
+def defined_names(path):
+    """Returns the names that a file defines or assigns, and its string constants, which include keys and labels."""
+    names = {Path(path).stem}
+    for node in ast.walk(ast.parse(sources()[path])):
+        match node:
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
+                names.add(name)
+            case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(attr=name, ctx=ast.Store()) | ast.arg(arg=name):
+                names.add(name)
+            case ast.Constant(value=str(name)):
+                names.add(name)
+    return names
+
+
+def is_defined(name, place=""):
+    """Returns whether a file whose path contains `place` defines the name. A member must be in its class's file."""
+    *owners, member = name.split(".")
+    wanted = {member, *(owner for owner in owners if owner[0].isupper())}
+    candidates = (path for path, text in sources().items() if f"/{place}" in path)
+    candidates = (path for path in candidates if member in sources()[path] or member == Path(path).stem)
+    return any(wanted <= defined_names(path) for path in candidates)
+
+
+def missing_names(text):
+    """Returns the modules and names in a page's code marks that the tree lacks."""
+    missing = [
+        module
+        for module in MODULE.findall(text)
+        if not any(f"/{module}.py" in path or f"/{module}/" in path for path in sources())
+        if not (TREE / module).exists() and not module.startswith((".venv/", "dist/"))
+    ]
+    for name in NAME.findall(text):
+        is_file = name.rpartition(".")[2] in FILE_SUFFIXES
+        if LOOKS_LIKE_CODE.search(name) and not is_file and not is_defined(name):
+            missing.append(name)
+    missing += [f"{name} in {place}" for name, place in NAME_WITH_PLACE.findall(text) if not is_defined(name, place)]
+    return missing
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_page_names_only_code_that_exists(page):
+    assert missing_names((TREE / page).read_text(encoding="utf-8")) == [], (
+        "they were renamed or moved: correct the page"
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "missing"),
+    [
+        ("`cluster/roster`, `Roster.view` and `show` in `api/calls/nodes.py`", []),
+        ("`cluster/rooster`", ["cluster/rooster"]),
+        ("`see_the_rooster()`", ["see_the_rooster"]),
+        ("`Roster.try_allocate`", ["Roster.try_allocate"]),
+        ("`try_allocate` in `cluster/roster.py`", ["try_allocate in cluster/roster.py"]),
+    ],
+)
+def test_check_reports_unknown_module_unknown_function_and_wrong_place(text, missing):
+    assert missing_names(text) == missing
