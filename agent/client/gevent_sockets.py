@@ -18,12 +18,12 @@ def select_socket_class() -> type[socket.socket]:
     """Returns a socket class whose instances work in any thread, even if gevent has patched the `socket` module."""
     monkey: Any = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"):
-        return _build_cooperative_socket_class()
+        return _build_gevent_aware_socket_class()
     return socket.socket
 
 
 @functools.cache
-def _build_cooperative_socket_class() -> type[socket.socket]:
+def _build_gevent_aware_socket_class() -> type[socket.socket]:
     gevent: Any = sys.modules["gevent"]
     plain_socket: Any = gevent.monkey.get_original("socket", "socket")
 

@@ -58,7 +58,8 @@ class HostLoop:
         AgentClosed if `cancel` or `close` prevents or interrupts the task.
         """
         outcome = Future[object]()
-        # Give the task the context variables from this object's creation, overlaid with those of the calling thread.
+        # Build the task's context variables. Start with the values that were current when this object was created, then
+        # apply the calling thread's values on top.
         context = self._context.copy()
         for variable, value in contextvars.copy_context().items():
             context.run(variable.set, value)
@@ -110,5 +111,5 @@ class HostLoop:
 
 
 def bridge_to_current_loop() -> HostLoop:
-    """Returns a new `HostLoop` for the caller's event loop. Raises RuntimeError if no event loop is running."""
+    """Returns an object through which threads can use the caller's event loop. Raises RuntimeError if none runs."""
     return HostLoop(running_loop())

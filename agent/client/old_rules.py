@@ -17,8 +17,8 @@ from .placement_rules import Rule, job_rules_set_in
 def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
     """Adds a notice to the agent's reply if the request has placement rules that the agent is too old to apply.
 
-    `version` is the agent's release. `reply` must be an error, or the reply to a reservation of a group of claims (gang
-    scheduling).
+    `version` is the agent's release. Call this for two kinds of reply only: an error, or the reply to a reservation of
+    several claims at once (gang scheduling).
     """
     unsupported_rules = [rule for rule in job_rules_set_in(args["options"]) if is_older(version, rule.since)]
     if unsupported_rules and type(reply.get("err")) is dict:
@@ -29,9 +29,10 @@ def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping
 
 
 def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
-    """Rewords an agent's "unknown option" error to say which release the rejected placement rules need.
+    """Replaces an old agent's "unknown option" error with advice to upgrade, if the option is a placement rule.
 
-    The advice goes into the message rather than the hint, because a waiting job displays no hint.
+    `unsupported_rules` are the request's rules that are newer than the agent's `version`. The advice goes into the
+    error's message and not into its field `hint`, because a waiting job displays only the message.
     """
     rejected_argument = from_wire(error).details.get("path")
     rejected_rules = [
@@ -52,7 +53,7 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
 def _add_ignored_rules_warning(response: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
     """Returns a granted reservation with a warning that the agent, being too old, ignored some placement rules.
 
-    The reservation is not turned into an error, because existing programs have always been granted such reservations.
+    An error would break existing programs, which have always been granted such reservations.
     """
     keywords = " and ".join(rule.keyword for rule in unsupported_rules)
     warning = (

@@ -26,7 +26,7 @@ class RuleFlagConverter:
 
     is_repeatable: bool = False
     nodes_field: str = ""
-    """The key in the rule's value that lists the nodes which already run the work. Empty if there is no such key."""
+    """Some rules can list nodes that already run a copy of the work. This is the key of that list, or else empty."""
 
     def parse(self, flag_text: Any) -> Any:
         """Converts a flag's command-line text to the rule's value. Raises UsageError if the text is invalid.
@@ -36,14 +36,15 @@ class RuleFlagConverter:
         return flag_text
 
     def format_flag_values(self, value: Any) -> list[str]:
-        """Converts a rule's value back to command-line text, one string for each occurrence of the flag.
+        """Converts a placement rule's value back to command-line text, one string for each occurrence of the flag.
 
-        Parts that have their default value are omitted.
+        Defaults are omitted. For example, a spread over racks with the default skew becomes `["rack"]`, not
+        `["rack:1"]`.
         """
         return [str(value)]
 
     def already_placed_nodes(self, value: Any) -> Sequence[str]:
-        """Returns the nodes that the rule's value lists as already running the work."""
+        """Returns the nodes that already run a copy of the work, if the placement rule's value lists any."""
         if not self.nodes_field:
             return ()
         return value.get(self.nodes_field) or ()
@@ -97,7 +98,7 @@ class SpreadFlagConverter(RuleFlagConverter):
 class PreferenceFlagConverter(ListFlagConverter):
     """Converts the texts `REQUIREMENT` or `WEIGHT:REQUIREMENT` of the flag `--prefer` to and from dicts.
 
-    The two spellings cannot be confused, because no label key begins with a digit.
+    A leading number is always a weight, because no label key in a requirement begins with a digit.
     """
 
     def parse(self, flag_text: Sequence[str]) -> list[dict[str, Any]]:

@@ -13,26 +13,27 @@ from ..late_imports import lazy_import
 
 
 def convert_new_requirements_to_text(task_or_options: Any) -> Any:
-    """Returns a call's `task` or `options`, with the requirements that older agents cannot read converted to text.
+    """Returns a call's `task` or `options` with the requirements in a form that agents before shoal 0.16 can read.
 
-    These are the serialised requirements that contain a `FormTerm`, a kind of condition that was added in shoal 0.16.
+    shoal 0.16 changed how conditions such as `price<=0.5` are serialised. Older agents still understand those
+    conditions as text, so each affected requirement is converted to text.
     """
     if not hasattr(task_or_options, "keys"):
         return task_or_options
     fields = dict(task_or_options)
     if "requirement" in fields:
-        fields["requirement"] = _requirement_to_text_if_needed(fields["requirement"])
+        fields["requirement"] = _requirement_to_text_if_new_encoding(fields["requirement"])
     if type(fields.get("fallbacks")) is list:
-        fields["fallbacks"] = [_requirement_to_text_if_needed(fallback) for fallback in fields["fallbacks"]]
+        fields["fallbacks"] = [_requirement_to_text_if_new_encoding(fallback) for fallback in fields["fallbacks"]]
     if type(fields.get("prefer")) is list:
         fields["prefer"] = [
-            _requirement_to_text_if_needed(convert_new_requirements_to_text(preference))
+            _requirement_to_text_if_new_encoding(convert_new_requirements_to_text(preference))
             for preference in fields["prefer"]
         ]
     return fields
 
 
-def _requirement_to_text_if_needed(requirement: Any) -> Any:
+def _requirement_to_text_if_new_encoding(requirement: Any) -> Any:
     if type(requirement) not in (list, tuple) or "by_form" not in repr(requirement):
         return requirement
     capabilities = lazy_import("shoal.capabilities")

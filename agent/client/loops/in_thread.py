@@ -16,7 +16,7 @@ _Result = TypeVar("_Result")
 def start_in_thread(name: str, work: Callable[[], _Result]) -> Future[_Result]:
     """Starts `work` in a new daemon thread, and returns a future for its result or exception.
 
-    An async task can wait for the future with `HostLoop.wait_for_result`.
+    An async task can wait for the future with `EventLoopThreadBridge.wait_for_result`.
     """
     outcome = Future[_Result]()
 
