@@ -24,6 +24,10 @@ def select_socket_class() -> type[socket.socket]:
 
 @functools.cache
 def _build_gevent_aware_socket_class() -> type[socket.socket]:
+    """Defines a socket class that works in any thread, and lets gevent's other greenlets run during a read.
+
+    The class is defined at run time, because its base class is the original `socket` that gevent has replaced.
+    """
     gevent: Any = sys.modules["gevent"]
     plain_socket: Any = gevent.monkey.get_original("socket", "socket")
 

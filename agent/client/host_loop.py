@@ -58,11 +58,7 @@ class HostLoop:
         AgentClosed if `cancel` or `close` prevents or interrupts the task.
         """
         outcome = Future[object]()
-        # Build the task's context variables. Start with the values that were current when this object was created, then
-        # apply the calling thread's values on top.
-        context = self._context.copy()
-        for variable, value in contextvars.copy_context().items():
-            context.run(variable.set, value)
+        context = self._build_task_context()
 
         async def await_and_store_outcome() -> None:
             try:
@@ -84,6 +80,16 @@ class HostLoop:
 
         self._loop.call_soon(spawn_unless_closed)
         return outcome.result()
+
+    def _build_task_context(self) -> contextvars.Context:
+        """Returns the context variables for a task that the calling thread submits to the event loop.
+
+        Starts with the values that were current when this object was created, and applies the thread's values on top.
+        """
+        context = self._context.copy()
+        for variable, value in contextvars.copy_context().items():
+            context.run(variable.set, value)
+        return context
 
     def cancel(self) -> None:
         """Cancels the tasks that threads have submitted, without waiting for them. May be called from any thread."""

@@ -34,20 +34,27 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
     `unsupported_rules` are the request's rules that are newer than the agent's `version`. The advice goes into the
     error's message and not into its field `hint`, because a waiting job displays only the message.
     """
-    rejected_argument = from_wire(error).details.get("path")
-    rejected_rules = [
-        rule for rule in unsupported_rules if rejected_argument == f"options.{rule.keyword}" and not rule.was_ignored
-    ]
-    # If the agent rejected the option `same`, report the rules that it would have silently ignored. The client sends an
-    # empty `same` with those rules only to make an old agent reject the request.
-    if not rejected_rules and rejected_argument == "options.same":
-        rejected_rules = [rule for rule in unsupported_rules if rule.was_ignored]
+    rejected_rules = _find_rules_that_caused_error(error, unsupported_rules)
     if not rejected_rules:
         return error
     flags = " and ".join(rule.flag for rule in rejected_rules)
     needed_release = rejected_rules[0].since
     message = f"the agent of this node has the older release {version}; upgrade it to {needed_release} for {flags}"
     return {**error, "msg": message, "hint": None}
+
+
+def _find_rules_that_caused_error(error: dict[str, Any], unsupported_rules: list[Rule]) -> list[Rule]:
+    """Returns the placement rules that made an old agent reject the request, or [] if the cause is something else."""
+    rejected_argument = from_wire(error).details.get("path")
+    rejected_rules = [
+        rule for rule in unsupported_rules if rejected_argument == f"options.{rule.keyword}" and not rule.was_ignored
+    ]
+    # An old agent would silently ignore some rules, such as `spread`. To force an error instead, the client adds the
+    # option `same`, which that agent does not know. So if `same` was rejected and the user did not set it, blame those
+    # rules.
+    if not rejected_rules and rejected_argument == "options.same":
+        return [rule for rule in unsupported_rules if rule.was_ignored]
+    return rejected_rules
 
 
 def _add_ignored_rules_warning(response: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
