@@ -11,9 +11,9 @@ from collections import deque
 from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, ClaimDenied
 
-# The maximum number of forwarded claim requests to remember, which bounds memory use. A request must be remembered for
-# only 5 s, because a message that is delayed for longer is refused anyway. A request that is forgotten too early cannot
-# be withdrawn, but its claim still ends when the lease expires.
+# The maximum number of claim requests from other agents to remember, so that those agents can withdraw them. The limit
+# bounds memory use. Old requests do not matter, because a message that is more than 5 s late is refused anyway. If a
+# request is forgotten too early, its claim lasts until the lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
@@ -59,9 +59,9 @@ class ForwardedRequestTracker:
             self._sole_attempt_by_fence.pop(claim.fence, None)
 
     def withdraw(self, claim: Claim | None, attempt: str) -> bool:
-        """Records that the request with the id `attempt` is withdrawn.
+        """Records that the sender has withdrawn a claim request. `attempt` is the random id of that request.
 
-        Returns True if `claim` must now end, because that request created it and no other request has used it.
+        Returns True if `claim` must now end, because that request created the claim and no other request has used it.
         """
         self._withdrawn_attempts.append(attempt)
         return claim is not None and self._sole_attempt_by_fence.get(claim.fence) == attempt

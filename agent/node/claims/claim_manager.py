@@ -118,6 +118,7 @@ class ClaimManager:
 
         If `by_name` is set, fair-share scheduling identifies users by name instead of by uid and node.
         """
+        # The active claims, and the components that decide which requests to grant.
         self._clock = clock
         self._machine = machine
         self._store = ClaimStore(state, clock, self._collect_state_to_store)
@@ -128,17 +129,18 @@ class ClaimManager:
         )
         self.wait_queue: WaitQueue = WaitQueue(self.ledger, self.accounting, by_name=by_name)
         self._permanent_workers = PermanentWorkersFile(state, clock)
-        # After a reboot, keep resources free for the workers that were running before the reboot. Claims do not survive
-        # a reboot, so if any claims were loaded from disk, only the agent has restarted and nothing needs to be kept.
+        # If the machine has rebooted, keep resources free so that its former workers can start again. A reboot discards
+        # all claims, so a non-empty table of claims means that only the agent has restarted.
         if not len(self.ledger):
             self.wait_queue.services.keep_resources_after_reboot(self._permanent_workers.before_reboot, clock.unix())
 
+        # The state that other parts of the agent read or update.
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
         self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
         """The ids of the claims that have most recently ended or been denied."""
         self.paused_until: float = stored.paused_until
-        """No claim is granted before this time, because stored claims were lost and their jobs may still be running."""
+        """If the claims file was lost, no claim is granted until this time, because old jobs may still be running."""
         self.shutdown: MachineShutdown = MachineShutdown()
         self._started_at = clock.unix()
         self.idleness: GpuIdleTracker = GpuIdleTracker()
@@ -146,6 +148,7 @@ class ClaimManager:
         self.machine_share: SharedMachineUsage = SharedMachineUsage()
         """The resources that other agents on this machine have granted or reserved."""
 
+        # The callbacks and the channel through which this class reaches other parts of the agent.
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
         """A callback that fetches the grants of other agents on this machine. It is set once such an agent is found."""
         self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
@@ -157,6 +160,7 @@ class ClaimManager:
         self._notice_sender, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
 
+        # The records of recent claims, of running disk writes and of the background task's next wake-up.
         self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._fences_reported_lost: deque[int] = deque(maxlen=MAX_CLAIMS)
@@ -197,7 +201,7 @@ class ClaimManager:
             await self.refresh_machine_share()
         self.refresh()
 
-        # Grant the requests that have no claim yet. `existing_claims` holds None for each of those requests.
+        # Find the claims that an earlier try of this call has already created, and grant the remaining requests.
         try:
             self._attempts.check_not_withdrawn(first_request.attempt)
             existing_claims = [self.ledger.find_existing_claim(request) for request in requests]
@@ -222,7 +226,8 @@ class ClaimManager:
         self._update_usage(self.accounting.measurement, self.now())
         await self._store_claims_or_roll_back(claims, existing_claims)
 
-        # Start over if one of the existing claims has ended during the write to disk.
+        # A claim from an earlier try may have ended while we were writing to disk. If so, start over, so that the
+        # caller does not get an ended claim.
         if any(existing is not None and not self.ledger.is_active(existing) for existing in existing_claims):
             return await self.grant_claims(requests, refusal_reason)
         return claims
@@ -236,7 +241,8 @@ class ClaimManager:
         try:
             claims = self.wait_queue.grant(requests, self.now())
         except ClaimDenied:
-            # Recompute who is served next, because even a denied request updates its entry in the wait queue.
+            # The wait queue may have changed even though the request was denied, because the request also renews its
+            # own queue entry. So recompute who is served next.
             self._update_queue_and_notify_waiters(self.now())
             raise
         for claim in claims:
@@ -266,8 +272,8 @@ class ClaimManager:
         if renewed_claims:
             for renewed in renewed_claims:
                 self._attempts.record_claim_reuse(renewed)
-            # Recompute the usage only if a tentative claim (`is_held`) was renewed, because the claim now counts
-            # towards its user's fair share. Other renewals change neither the usage nor the wait queue.
+            # The first renewal confirms a tentative claim (`is_held`), which then counts towards its user's fair share.
+            # So recompute the usage and the wait queue. Later renewals change neither.
             if any(old.is_held for old in old_claims):
                 self.refresh()
             await self._store_claims_or_roll_back(renewed_claims, old_claims)
@@ -305,10 +311,11 @@ class ClaimManager:
     def has_orphaned_jobs(self, socket: str) -> bool:
         """Returns True if jobs from before the agent's restart are still running, but their claims were lost.
 
-        The node grants no claims while such jobs exist, because they may still be using its resources. Normally, the
-        process that renews a job's claim notices the loss and kills the job. If that process is suspended or dead, the
-        job could block the node forever. So this method always returns False once the agent has run for
-        `GRANT_PAUSE_SECONDS`.
+        Such jobs may still be using resources, so the node grants no claims while the result is True. The process that
+        watches a job normally notices the lost claim and kills the job, but that process may be suspended or dead. To
+        avoid blocking the node forever, the result is always False once the agent has run for `GRANT_PAUSE_SECONDS`.
+
+        `socket` is the path of this agent's socket, which identifies the agent's jobs.
         """
         has_just_started_without_claims = (
             not len(self.ledger)
@@ -345,8 +352,8 @@ class ClaimManager:
     def _announce_claim_stopping(self, claim: Claim) -> None:
         self.on_claim_ending(claim.claim_id)
         self.notify_requesting_node(claim.holder, claim.claim_id)
-        # A client that listens for stop requests treats its claim as lost as soon as it is asked to stop. Report the
-        # loss now, so that other clients that watch the claim learn of the loss at the same time.
+        # A client that listens for stop requests regards its claim as lost once it is asked to stop. Report the loss
+        # now instead of when the claim ends, so that all clients that watch the claim agree.
         if claim.is_graceful:
             self.report_lost_claim_once(claim.claim_id, claim.fence)
         self._store.append_changes_if_disk_is_fast()
@@ -489,8 +496,8 @@ class ClaimManager:
     def refresh(self, requesting_ticket_key: TicketKey | None = None) -> None:
         """Ends expired claims, and recomputes the resource usage and which waiting requests can be granted.
 
-        `requesting_ticket_key` identifies the wait queue entry whose request is being handled right now. That entry's
-        agent is sent no notification, because the agent is about to get a response.
+        Waiting agents are notified of changes. `requesting_ticket_key` names a wait queue entry that needs no
+        notification, because its agent is calling us right now and will get a response.
         """
         now = self.now()
         machine = self._machine
@@ -538,8 +545,8 @@ class ClaimManager:
         self._update_queue_and_notify_waiters(now, requesting_ticket_key)
         self._report_workers_to_replace(measurement.devices, now)
 
-        # Schedule a check if something will change merely because time passes, such as a worker reaching its idle
-        # timeout. No event announces such a change.
+        # Some changes are caused by time alone, such as a worker reaching its idle timeout. Schedule a check, because
+        # no event would trigger one.
         has_deadline = min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
         if has_deadline or self.wait_queue.services.needs_periodic_update:
             self._schedule_background_check()
@@ -646,9 +653,8 @@ class ClaimManager:
 
         try:
             self._schedule_background_check()
-            # If the disk write fails, raise an error only for new claims, and just log the error for renewals.
-            # Otherwise one job that fills the disk would make all renewals fail, and the claims of all other jobs would
-            # expire.
+            # Fail a new claim if the disk write fails, but let a renewal succeed and only log the error. If renewals
+            # failed too, one job that fills the disk would make the claims of all other jobs expire.
             has_new_claim = any(pending_write.last_confirmed is None for _, pending_write in writes)
             if has_new_claim:
                 await self._store.write()
@@ -677,7 +683,7 @@ class ClaimManager:
             return
         del self._pending_writes[claim.fence]
         if self.ledger.roll_back(claim, pending_write.last_confirmed):
-            # Save the rollback, because another task's write may have put the unconfirmed version of the claim on disk.
+            # Write the rollback to disk. The undone change may already be on disk, as part of another task's write.
             self._store.append_changes_if_disk_is_fast()
             self._schedule_background_check()
             self.refresh()

@@ -41,9 +41,8 @@ def fair_share_user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> 
 def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
     """Adds up the claimed amounts by user and resource, leaving out claims that are still tentative.
 
-    The totals determine the order of the wait queue, where the user who holds the least comes first. A multi-node
-    request claims its nodes tentatively, one by one. If the claim on the first node counted, the request could lose its
-    place in the wait queue of the next node.
+    Wait queues first serve the user who holds the least. A request for two nodes claims node A tentatively, and then
+    node B. If the claim on A counted, the request could fall behind in the queue of B.
     """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.amounts_by_account.items():
@@ -90,8 +89,8 @@ def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterSha
 
     That *dominant* resource is the resource for which the demand asks the largest fraction of the cluster's capacity.
     """
-    # Ignore CPUs and memory if GPUs are requested. Otherwise a user who honestly declares a job's CPUs and memory could
-    # rank lower in the wait queue, and get fewer GPUs, than a user who does not.
+    # If GPUs are requested, ignore the requested CPUs and memory. Otherwise, declaring a GPU job's CPUs and memory
+    # honestly could move its user back in the wait queue.
     requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
     # Add the requested GPUs. If no resources at all are requested, treat GPUs as the dominant resource.
     if demand.gpu_count or not requested:
@@ -99,7 +98,7 @@ def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterSha
     capacities = {name: max(1, _total_cluster_capacity(view, name)) for name in requested}
     resource = max(requested, key=lambda name: requested[name] / capacities[name])
 
-    # Sum what the user holds on each node, unless the sum is already cached for this view of the cluster.
+    # Sum what the user holds on each node. The sum is cached with this snapshot of the cluster's state.
     cache_key = ClusterShare, user, resource
     share = view.derived.get(cache_key)
     if share is None:

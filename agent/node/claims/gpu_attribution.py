@@ -129,8 +129,8 @@ class GpuMemoryAttribution:
         # Sort the processes into those that belong to a claim on this GPU and those that do not.
         detector = self._compute_detectors[device.identity]
         strays = self.strays[device.identity] = self._record_processes_on_wrong_gpu(device, claims, node_claims)
-        # Detect a restart of the agent: this GPU has not been measured yet, but an estimate for it was loaded from
-        # disk.
+        # Detect that the agent has just restarted. This process has then never measured the GPU, but has loaded the
+        # GPU's unclaimed memory from disk.
         is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
         matches = self._match_processes_to_claims(device, claims, strays, is_restart=is_restart)
         used_mb_by_claim: Counter[int] = Counter()
@@ -159,9 +159,9 @@ class GpuMemoryAttribution:
             is_computing=detector.observe(condition, unclaimed_processes, non_desktop_mb, now, is_claimed=bool(claims)),
         )
 
-    def _record_peak_memory(self, fence: int, used_mb: int) -> None:
-        peak_mb = max(used_mb, self._peak_mb_by_fence.get(fence, 0))
-        _put_and_evict_oldest(self._peak_mb_by_fence, fence, peak_mb)
+    def _record_peak_memory(self, fencing_token: int, used_mb: int) -> None:
+        peak_mb = max(used_mb, self._peak_mb_by_fence.get(fencing_token, 0))
+        _put_and_evict_oldest(self._peak_mb_by_fence, fencing_token, peak_mb)
 
     def _record_processes_on_wrong_gpu(
         self, device: GpuDevice, gpu_claims: Sequence[Claim], node_claims: Iterable[Claim]
@@ -171,9 +171,9 @@ class GpuMemoryAttribution:
         `gpu_claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. Returns a map from
         the pid of each such process to its claim's id.
         """
-        # Exempt the users who have a claim on this GPU that does not run a job (its `adopted_by` is None). Such a claim
-        # may cover any process of its user, even a process that does not descend from the requesting process, such as a
-        # Ray actor.
+        # A program can claim a GPU on behalf of processes that are not its children, such as Ray actors. So if a user
+        # has such a claim on this GPU, accept all of that user's processes. Any claim may be of this kind, except a
+        # batch job's claim, which has `adopted_by` set.
         exempt_uids = {_uid_of_claim_user(claim) for claim in gpu_claims if claim.adopted_by is None}
 
         claim_id_by_pid: dict[int, str] = {}
@@ -182,9 +182,9 @@ class GpuMemoryAttribution:
             if not process.computes or process.uid in exempt_uids:
                 continue
             # Skip a process that belongs to a claim on this GPU.
-            if self._find_claim_fences_by_ancestry(process, gpu_claims):
+            if self._find_claims_held_by_process_or_ancestor(process, gpu_claims):
                 continue
-            if fences := self._find_claim_fences_by_ancestry(process, node_claims):
+            if fences := self._find_claims_held_by_process_or_ancestor(process, node_claims):
                 claim = next(claim for claim in node_claims if claim.fence in fences)
                 claim_id_by_pid[process.pid] = claim.claim_id
                 stray_mb_by_claim[claim.fence] += process.memory_mb or 0
@@ -214,7 +214,9 @@ class GpuMemoryAttribution:
         uid_by_fence = {claim.fence: _uid_of_claim_user(claim) for claim in claims}
         # A process belongs to a claim by ancestry if the process, or one of its ancestors, requested or renewed the
         # claim.
-        by_ancestry = {process.pid: self._find_claim_fences_by_ancestry(process, claims) for process in processes}
+        by_ancestry = {
+            process.pid: self._find_claims_held_by_process_or_ancestor(process, claims) for process in processes
+        }
         fences_with_own_process = frozenset[int]().union(*by_ancestry.values())
 
         matches: list[tuple[GpuUser, frozenset[int], bool]] = []
@@ -255,10 +257,11 @@ class GpuMemoryAttribution:
         self._possible_fences_by_gpu[device.identity] = candidates_by_pid
         return matches
 
-    def _find_claim_fences_by_ancestry(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
-        """Returns the fencing tokens of the `claims` that `process` was the last to request or renew.
+    def _find_claims_held_by_process_or_ancestor(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
+        """Returns the fencing tokens of the `claims` that are held by `process`, or else by its nearest ancestor.
 
-        If there are no such claims, the process's parent is tried, then its grandparent, and so on.
+        A process holds a claim if it was the last process to request or renew the claim. The result is empty if no
+        ancestor holds any of the `claims`.
         """
         for pid in process.line:
             if fences := [claim.fence for claim in claims if self._holder_pid_by_fence.get(claim.fence) == pid]:
@@ -334,6 +337,7 @@ def _allowed_gpu_memory_mb(claim: Claim, device: GpuDevice) -> int:
 
 
 def _is_gpu_busy(device: GpuDevice) -> bool:
+    """Returns True if a GPU is under load. In exclusive mode, a listed compute process decides instead of the load."""
     condition = device.condition
     if condition.is_exclusive and condition.processes:
         return any(

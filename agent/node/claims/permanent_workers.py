@@ -53,9 +53,9 @@ class PermanentWorkersFile:
         now = self._clock.unix()
         self._last_seen = {claim.fence: (claim, now) for claim in worker_claims}
 
-        # Keep recently stopped workers in the file, because they may have stopped for a reboot and will then need their
-        # GPUs back. But drop them if a new worker has appeared: the machine is then not shutting down, and the new
-        # worker may have taken over their GPUs.
+        # Workers stop shortly before a reboot, and need their GPUs back afterwards. So keep recently stopped workers in
+        # the file. A new worker shows that no shutdown is under way, and may have taken their GPUs, so then drop the
+        # stopped workers.
         has_new_worker = not self._last_seen.keys() <= previous.keys()
         if not has_new_worker:
             recently_seen = {

@@ -95,7 +95,7 @@ class BlockerKind(enum.IntEnum):
     NONE = 0
     GROUP = 1
     OLD_TICKET = 2
-    """A request from shoal 0.2. It may span several nodes without saying so, and never yields to other requests."""
+    """A request from shoal 0.2. That release does not say whether a request spans several nodes, and never yields."""
 
 
 class TicketStatus(NamedTuple):
@@ -189,8 +189,7 @@ ticket_status_from_plain: Check = _build_named_tuple_validator(
     TicketStatus,
     # Only the first six fields are required, because shoal 0.3 sends only those six.
     6,
-    # The key `room` validates the field `grantable`. The key differs from the field's name because error messages show
-    # the key.
+    # This validator is for the field `grantable`. It keeps the name `room`, because error messages show that name.
     room=_COPIES,
     within=_SECONDS_OR_INFINITY,
     starts=_build_converting_validator(

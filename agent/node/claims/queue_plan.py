@@ -57,9 +57,9 @@ from .services import EndedWorker, ServiceTracker
 # needs a forecast of when resources become free. The limit cannot starve a request, because the request gets a
 # reservation once it is first in the queue.
 _MAX_RESERVATIONS = 16
-# Seconds for which a waiting request keeps its reservation while processes without a claim occupy the GPU memory that
-# it needs. Such use is often brief, because the memory of a job that has just ended also looks unclaimed. After this
-# time the reservation is dropped, because it would only keep the node's other resources idle.
+# Seconds for which a waiting request keeps its reservation although processes without a claim occupy the GPU memory
+# that it needs. Such use is often brief: a job that has just ended may not have freed its memory yet. If the use lasts
+# longer, the reservation is dropped, so that the node's other resources do not sit idle.
 _IGNORE_UNCLAIMED_USE_SECONDS = 30.0
 # The run time that forecasts assume for work that is about to be granted, unless the work has a shorter time limit.
 _ASSUMED_RUN_SECONDS = 3600.0
@@ -90,10 +90,10 @@ class QueueTicket:
     ignores_unclaimed_until: float = -math.inf
     """Until this time, resources stay reserved for this request even if processes without a claim are using them."""
     has_worker_priority: bool = False
-    """True if this wait queue entry is for a worker, and is ranked before the entries of jobs.
+    """True if this wait queue entry is for a worker (a long-running server), and is served before all jobs.
 
-    Workers get this priority on nodes where on-demand workers run or wait. On such a node, an on-demand worker can be
-    evicted for a waiting worker. If a job were ranked first, the job would take the freed resources instead.
+    The flag is set on nodes that may stop one worker to free resources for another worker. Without this priority, a
+    waiting job would take the freed resources.
     """
 
     @property
@@ -155,7 +155,7 @@ class QueuePosition(NamedTuple):
         return reduce(Stock.with_allocation, reserved, self.stock)
 
 
-class _FittingAllocations(NamedTuple):
+class _ResourcesForClaimsThatFit(NamedTuple):
     """The resources for each requested claim that fits now. The work must release them by the time `until`."""
 
     copies: Sequence[Allocation] = ()
@@ -189,17 +189,23 @@ class QueuePlan:
         """Computes the plan. `tickets` are the entries of the wait queue, and must be sorted oldest first."""
         self.now: float = now
         self.grantable: Counter[QueueTicket] = Counter()
+
+        # The inputs: the node's hardware, claims and workers.
         self._accounting = accounting
         self._services = services
         self._end_predictor = end_predictor
         self._measurement = accounting.measurement
         self._free_stock = accounting.unrestricted_stock
         """All resources that are free on this node, before anything is offered, reserved or kept for a worker."""
-        self._kept_by_vacancy = {
+        self._kept_resources_by_ended_worker = {
             ended: claim_to_allocation(ended.claim, self._measurement.devices) for ended in services.kept_vacancies
         }
         """Maps each worker that has just ended to the resources that are kept free for its replacement."""
-        self._stock_without_kept = reduce(Stock.with_allocation, self._kept_by_vacancy.values(), self._free_stock)
+        self._stock_without_kept = reduce(
+            Stock.with_allocation, self._kept_resources_by_ended_worker.values(), self._free_stock
+        )
+
+        # The results, which grow as each wait queue entry is planned.
         self._positions: dict[QueueTicket, QueuePosition] = {}
         self._end_of_queue = QueuePosition(self._stock_without_kept)
         """The position behind all wait queue entries that have been planned so far."""
@@ -233,8 +239,8 @@ class QueuePlan:
                 heapq.heappush(heap, (current_key(ticket), index))
                 continue
 
-            # Whenever an entry from shoal 0.2 is next, serve the oldest such entry instead. That release relies on all
-            # nodes serving multi-node requests in the same order.
+            # For entries from shoal 0.2, ignore the fair order among them and serve the oldest first. A multi-node
+            # request of that release relies on every node using the same order.
             ticket_to_serve = legacy_tickets.popleft() if ticket.is_before_0_3 else ticket
             can_use_another_offer = self._offer_or_reserve_resources(ticket_to_serve)
             if can_use_another_offer:
@@ -254,7 +260,7 @@ class QueuePlan:
 
         # `summary.tasks` is the number of grants that the entry's callers could use, and `ticket.size` is the number of
         # identical claims that each caller needs.
-        fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _FittingAllocations()
+        fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _ResourcesForClaimsThatFit()
         if ticket.is_gang_request:
             # For claims that must start together, only report how many fit, and make no offer. The requesting agent
             # decides when all its nodes are ready.
@@ -275,7 +281,7 @@ class QueuePlan:
             self._add_reservation(ticket, position)
         return False
 
-    def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _FittingAllocations:
+    def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _ResourcesForClaimsThatFit:
         """Returns the resources for as many of a wait queue entry's claims as fit now, given its queue position.
 
         Work that will end before an earlier entry's reservation starts may borrow the reserved resources (backfill).
@@ -289,13 +295,13 @@ class QueuePlan:
 
         # First try without a deadline for the work, so that no reserved resources are borrowed. Then try ever earlier
         # deadlines, each of which lets the work borrow from more reservations.
-        best = _FittingAllocations()
+        best = _ResourcesForClaimsThatFit()
         for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
             free_resources = self.free_resources_for(ticket.request, position, deadline)
             grants = islice(forecast_grants(free_resources, (), demand, binding, self.now), ticket.size)
             allocations = [grant.amounts for grant in grants]
             if len(allocations) > len(best.copies):
-                best = _FittingAllocations(allocations, deadline)
+                best = _ResourcesForClaimsThatFit(allocations, deadline)
         return best
 
     def free_resources_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
@@ -307,11 +313,15 @@ class QueuePlan:
         ended_worker = self._find_ended_worker_replaced_by(request)
         if ended_worker is None:
             return stock
-        return free_resources_for_replacement_worker(stock, self._kept_by_vacancy[ended_worker], self._free_stock)
+        return free_resources_for_replacement_worker(
+            stock, self._kept_resources_by_ended_worker[ended_worker], self._free_stock
+        )
 
     def _find_ended_worker_replaced_by(self, request: ClaimRequest) -> EndedWorker | None:
         """Returns the ended worker that `request` replaces, if resources are being kept for that replacement."""
-        return next((vacancy for vacancy in self._kept_by_vacancy if vacancy.is_replaced_by(request)), None)
+        return next(
+            (vacancy for vacancy in self._kept_resources_by_ended_worker if vacancy.is_replaced_by(request)), None
+        )
 
     def _offer_resources(self, ticket: QueueTicket, allocations: Sequence[Allocation]) -> None:
         """Offers `allocations` to a wait queue entry, so that the entries behind it cannot get those resources."""
@@ -446,10 +456,13 @@ class QueuePlan:
     def _claims_including_ended_workers(self) -> list[Claim]:
         """The active claims, plus the claims of ended workers whose resources are kept for a replacement.
 
-        The ended workers are included so that the crash of a worker does not change what is reserved for a waiting
-        request.
+        The replacement will take over those resources. So forecasts treat an ended worker as still running, and its
+        crash does not change any reservation.
         """
-        return [*self._end_predictor.claims.values(), *(vacancy.claim for vacancy in self._kept_by_vacancy)]
+        return [
+            *self._end_predictor.claims.values(),
+            *(vacancy.claim for vacancy in self._kept_resources_by_ended_worker),
+        ]
 
     def _is_expected_to_end(self, claim: Claim) -> bool:
         """Returns True if forecasts may assume that the claim will end and free its resources.
@@ -464,7 +477,9 @@ class QueuePlan:
         The ends are computed lazily, because most forecasts need only the first few.
         """
         devices = self._measurement.devices
-        kept_claims = filter(self._is_expected_to_end, (ended_worker.claim for ended_worker in self._kept_by_vacancy))
+        kept_claims = filter(
+            self._is_expected_to_end, (ended_worker.claim for ended_worker in self._kept_resources_by_ended_worker)
+        )
         kept_ends = sorted(predict_claim_end(claim, devices, self.now) for claim in kept_claims)
         return heapq.merge(self._end_predictor.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
 
@@ -474,8 +489,8 @@ class QueuePlan:
 
         A claim without a time limit is assumed to last at least as long as its user's previous claim.
 
-        Backfill does not use these estimates. If an estimate were too late, work that borrows reserved resources would
-        still be running when the reservation could have started.
+        Reservations do not use these estimates. Short work may borrow reserved resources until the estimated start, so
+        an estimate that is too late would delay the waiting request.
         """
         ending_claims = filter(self._is_expected_to_end, self._claims_including_ended_workers)
         return sorted(
@@ -560,7 +575,8 @@ class QueuePlan:
         """Returns a message that names the on-demand workers that a request is waiting for, or "" if there are none."""
         if eviction_set is not None and eviction_set.candidates:
             return eviction_set.wait_reason
-        # Also consider the workers that a job may evict only after they have been idle for longer.
+        # No worker can be evicted for the request yet. Look for workers that could be evicted once they have been idle
+        # for longer.
         position = self.position(ticket)
         all_candidates = self._list_eviction_candidates(ticket, position, as_worker=True)
         later_set = self._choose_eviction_set(ticket, position, all_candidates)
@@ -576,8 +592,8 @@ class QueuePlan:
         if not is_on_demand_worker:
             return ""
 
-        # Describe each job as a candidate for eviction, in order to reuse the search for the resources that are free
-        # soonest. No job is actually evicted.
+        # `EvictionSet` finds the work whose end lets a request start soonest. To reuse that search, describe
+        # each job as a candidate for eviction. No job is actually evicted.
         jobs: list[EvictionCandidate] = []
         for claim in filter(self._is_expected_to_end, self._end_predictor.claims.values()):
             name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
@@ -598,7 +614,8 @@ class QueuePlan:
         """Returns a message that says why only `fitting_count` of a waiting request's claims can be granted now."""
         demand, binding = self._resolve_request_demand(ticket.request)
         needed_count = ticket.size if ticket.is_before_0_3 else max(fitting_count + 1, ticket.summary.reserves)
-        # Ignore the other waiting requests, to tell a real shortage from resources that are merely reserved.
+        # Check whether the request would fit if nobody else were waiting. If not, the node really lacks resources, and
+        # the message says which.
         allocated_count, remaining = allocate_copies(self._free_stock, demand, binding, needed_count)
         if allocated_count < needed_count:
             outcome = try_allocate(remaining, demand, binding)
@@ -646,10 +663,10 @@ class QueuePlan:
 
         `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
         """
-        # First check whether the request is blocked merely by resources that are kept for the replacements of ended
-        # workers.
+        # The free resources may be kept for another service's worker that is being restarted. Say so if that alone
+        # blocks the request.
         replaced_worker = self._find_ended_worker_replaced_by(request)
-        other_workers = [ended.claim for ended in self._kept_by_vacancy if ended is not replaced_worker]
+        other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
         if other_workers and not self.fits(self.free_resources_for(request, front_of_queue), request, claim_count):
             worker = _describe_worker(other_workers[0])
@@ -675,7 +692,11 @@ class QueuePlan:
         return ticket in self._earlier_entries_with_offer_or_reservation(None)
 
     def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
-        """Returns which kind of wait queue entry keeps a gang-scheduled request from getting free resources here."""
+        """Returns which kind of earlier wait queue entry blocks a request for several claims that start together.
+
+        Two multi-node requests can deadlock, if each has reserved a node that the other needs. The waiting agent uses
+        the result to detect that. The result is `NONE` for any other request.
+        """
         if not ticket.is_gang_request:
             return BlockerKind.NONE
         # Consider only the entries that may themselves be waiting for another node, because only they can cause a
@@ -716,7 +737,7 @@ class QueuePlan:
                     ticket_by_gpu[gpu_index] = reservation.ticket
 
         # If a GPU is kept for the replacement of an ended worker, report the replacement instead of any reservation.
-        for ended_worker, allocation in self._kept_by_vacancy.items():
+        for ended_worker, allocation in self._kept_resources_by_ended_worker.items():
             ticket_by_gpu |= dict.fromkeys(allocation.gpus, _build_queue_entry_for_replacement_worker(ended_worker))
         return ticket_by_gpu
 

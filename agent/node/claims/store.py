@@ -99,7 +99,7 @@ class ClaimStore:
         self._stalled_at = -math.inf
         self._last_snapshot_at = -math.inf
         self._highest_reserved_fence = 0
-        """The highest fencing token that is reserved on disk. Storing a higher token first reserves a new block."""
+        """Fencing tokens are reserved on disk in blocks. This is the highest token of the current block."""
         self._logged_error = ""
         """The last write error that was logged. It is kept so that a repeated error is logged only once."""
 
@@ -211,8 +211,8 @@ class ClaimStore:
         if log_entry is None or not state.append_change(_CLAIMS_FILE, log_entry):
             return False
 
-        # Count a slow append as a disk stall only if this process was not preempted, because otherwise the cause may be
-        # a busy CPU.
+        # A slow append can mean a stalling disk, or just a busy CPU. Blame the disk only if the kernel did not preempt
+        # this process during the append.
         if time.monotonic() - started_at > _STALL_SECONDS and _preemption_count() == preemptions_before:
             self._stalled_at = started_at
         self._stored_revision = self._revision
@@ -271,8 +271,8 @@ class ClaimStore:
             state.save(_FENCE_FILE, reserved_fence)
             self._highest_reserved_fence = reserved_fence
 
-        # If the system has no boot id, sync every write and use no change log. The agent then cannot detect a reboot,
-        # so it will load these claims even after a loss of power.
+        # Without a boot id, the agent cannot detect a reboot, and will load this file even after a loss of power. So
+        # sync every write, and use no change log.
         if not self._clock.boot:
             state.save(_CLAIMS_FILE, snapshot)
             return
@@ -322,16 +322,16 @@ class ClaimStore:
             changes = self._state.load_changes(_CLAIMS_FILE, str(snapshot["changes"]))
             snapshot = self._replay_change_log(snapshot, changes)
 
-        # Shift the stored times if the wall clock was set since the last run, which shows as a changed boot time
-        # ("zero"). On a machine without a clock battery, the difference can be years.
+        # If the wall clock was set since the last run, shift the stored times by the same amount. The amount is the
+        # change in the machine's boot time (`zero`). On a machine without a clock battery, it can be years.
         can_compare_boot_times = self._clock.boot and "zero" in snapshot
         shift = self._clock.zero - float(snapshot["zero"]) if can_compare_boot_times else 0.0
         claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in snapshot["claims"][:MAX_CLAIMS]]
         fence = int(snapshot["fence"])
         ended_ids = [str(claim_id) for claim_id in snapshot.get("ended", ())]
 
-        # After a reboot, discard all claims. Continue counting after the highest fencing token that was reserved on
-        # disk, because the latest grants may not have reached the disk.
+        # After a reboot, discard all claims. The latest fencing tokens may not have reached the disk, so skip all
+        # tokens that were reserved in advance. No token is then issued twice.
         if self._clock.has_rebooted(snapshot):
             empty_ledger = ClaimLedger((), max(fence, self._highest_reserved_fence))
             return StoredClaims(empty_ledger, {}, [*ended_ids, *(claim.claim_id for claim in claims)])

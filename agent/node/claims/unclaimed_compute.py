@@ -68,8 +68,8 @@ class UnclaimedComputeDetector:
             condition, job_pids
         )
 
-        # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that
-        # time, mark no further process as computing, and only forget the processes that are gone.
+        # The driver reports one load figure for the whole GPU. While the GPU is claimed, and shortly afterwards, that
+        # load may come from the claim's work. So blame unclaimed processes for the load only after that time.
         self._unclaimed_since = math.inf if is_claimed else min(self._unclaimed_since, now)
         load_is_reliable_at = self._unclaimed_since + SETTLE_SECONDS
         if has_job_load and now >= load_is_reliable_at:
