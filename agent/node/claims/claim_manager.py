@@ -470,6 +470,7 @@ class ClaimManager:
 
     def _schedule_background_check(self) -> None:
         """Sets the time at which the background task next wakes up, unless it is already due to wake sooner."""
+        # Let the task sleep indefinitely if there are no claims, no waiting requests, and nothing to save or update.
         queue_needs_polling = self.wait_queue or self.wait_queue.services.needs_periodic_update
         has_something_to_check = (
             len(self.ledger)
@@ -481,7 +482,8 @@ class ClaimManager:
         if not has_something_to_check:
             return
 
-        # Wake up when the next claim or worker needs attention, but no later than the polling interval.
+        # Wake up when a claim must end, or a worker must be stopped or replaced, but no later than the polling
+        # interval.
         seconds_until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
         if self.wait_queue.workers_to_stop(self.now()):
             seconds_until_due = 0.0
@@ -512,29 +514,36 @@ class ClaimManager:
         revision_before = ledger.revision
 
         while (claim := ledger.first_due_claim(now)) is not None:
-            if claim.ends_at > now:
-                # Ask the claim's work to stop, because its time limit is reached. The claim itself lasts until the end
-                # of the grace period.
-                self._announce_claim_stopping(ledger.mark_time_limit_reached(claim))
-                continue
-            # If the lease has run out but a job is still running under the claim, extend the lease instead of ending
-            # the claim.
-            has_lease_expired = claim.expires_at <= now
-            if has_lease_expired and self.extend_if_job_running(claim):
-                continue
-            ledger.release(claim.claim_id)
-            log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
-            self._record_and_announce_lost_claim(claim, "expired")
+            self._stop_extend_or_expire_claim(claim, now)
 
-        # End the claims whose GPU has disappeared. Skip the claims made by shoal 0.1, which store a GPU's index instead
-        # of its id (a string).
+        # GPUs are listed by their id, which is a string. Skip the GPUs that claims of shoal 0.1 list only by index.
         lost_gpus = [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]
-        for gpu in lost_gpus:
-            for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
-                ledger.release(claim.claim_id)
-                log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
-                self._record_and_announce_lost_claim(claim, "lost")
+        for gpu_id in lost_gpus:
+            self._end_claims_on_lost_gpu(gpu_id)
         return ledger.revision != revision_before
+
+    def _stop_extend_or_expire_claim(self, claim: Claim, now: float) -> None:
+        """Acts on a claim that has reached a deadline, such as the expiry of its lease or its time limit."""
+        # At the time limit, only ask the work to stop. The claim lasts until the end of the grace period.
+        is_in_grace_period = claim.ends_at > now
+        if is_in_grace_period:
+            self._announce_claim_stopping(self.ledger.mark_time_limit_reached(claim))
+            return
+
+        # A job may still be using the resources although nobody renews its lease. If so, extend the lease.
+        has_lease_expired = claim.expires_at <= now
+        if has_lease_expired and self.extend_if_job_running(claim):
+            return
+
+        self.ledger.release(claim.claim_id)
+        log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
+        self._record_and_announce_lost_claim(claim, "expired")
+
+    def _end_claims_on_lost_gpu(self, gpu_id: str) -> None:
+        for claim in list(self.ledger.claims_by_gpu.get(gpu_id, {}).values()):
+            self.ledger.release(claim.claim_id)
+            log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
+            self._record_and_announce_lost_claim(claim, "lost")
 
     def _update_usage(
         self, measurement: NodeMeasurement, now: float, requesting_ticket_key: TicketKey | None = None

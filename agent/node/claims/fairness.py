@@ -88,28 +88,40 @@ def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterSha
     """Returns how much the user holds, in the whole cluster, of the resource that `demand` needs most.
 
     That *dominant* resource is the resource for which the demand asks the largest fraction of the cluster's capacity.
+    Wait queues first serve the user who holds the least of it.
     """
-    # If GPUs are requested, ignore the requested CPUs and memory. Otherwise, declaring a GPU job's CPUs and memory
-    # honestly could move its user back in the wait queue.
-    requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
-    # Add the requested GPUs. If no resources at all are requested, treat GPUs as the dominant resource.
-    if demand.gpu_count or not requested:
-        requested[GPUS] = demand.gpu_milli or 1
+    requested = _requested_amounts_for_fair_share(demand)
     capacities = {name: max(1, _total_cluster_capacity(view, name)) for name in requested}
     resource = max(requested, key=lambda name: requested[name] / capacities[name])
 
-    # Sum what the user holds on each node. The sum is cached with this snapshot of the cluster's state.
+    # The result is cached with `view`, the current snapshot of the cluster's state.
     cache_key = ClusterShare, user, resource
     share = view.derived.get(cache_key)
     if share is None:
-        node_mask = view.index.filter_cached(
-            view.index.present, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
-        )
-        nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(node_mask))
-        held_by_node = {node.node_id: _amounts_held_on_node(node, user).get(resource, 0) for node in nodes}
+        held_by_node = _amount_held_on_each_node(view, user, resource)
         share = ClusterShare(resource, held_by_node, sum(held_by_node.values()), capacities[resource])
         view.remember(cache_key, share)
     return share
+
+
+def _requested_amounts_for_fair_share(demand: Demand) -> dict[str, int]:
+    """Returns the requested amounts that can decide a request's place in the wait queue, by resource name."""
+    # If GPUs are requested, ignore the requested CPUs and memory. Otherwise, declaring a GPU job's CPUs and memory
+    # honestly could move its user back in the wait queue.
+    requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
+    # Add the requested GPUs. A request for no resources at all counts as a request for a tiny part of a GPU.
+    if demand.gpu_count or not requested:
+        requested[GPUS] = demand.gpu_milli or 1
+    return requested
+
+
+def _amount_held_on_each_node(view: View, user: str, resource_name: str) -> dict[str, int]:
+    """Returns how much of one resource the user holds, by node id, for the nodes where the user holds anything."""
+    node_mask = view.index.filter_cached(
+        view.index.present, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
+    )
+    nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(node_mask))
+    return {node.node_id: _amounts_held_on_node(node, user).get(resource_name, 0) for node in nodes}
 
 
 def _amounts_held_on_node(node: NodeRecord, user: str) -> dict[str, int]:

@@ -115,7 +115,7 @@ class GpuMemoryAttribution:
         condition = device.condition
         used_mb = device.used_mb
 
-        # If the driver reports neither processes nor used memory, there is nothing to attribute.
+        # If the driver reports neither processes nor used memory, forget the GPU's earlier processes.
         if not condition.processes and not used_mb:
             self._possible_fences_by_gpu[device.identity] = {}
             self.strays[device.identity] = {}
@@ -126,22 +126,10 @@ class GpuMemoryAttribution:
             is_only_unmeasured = used_mb is None and not device.is_lost
             return UnclaimedGpuUse(previous_unclaimed_mb if is_only_unmeasured else 0)
 
-        # Sort the processes into those that belong to a claim on this GPU and those that do not.
         detector = self._compute_detectors[device.identity]
-        strays = self.strays[device.identity] = self._record_processes_on_wrong_gpu(device, claims, node_claims)
-        # Detect that the agent has just restarted. This process has then never measured the GPU, but has loaded the
-        # GPU's unclaimed memory from disk.
-        is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
-        matches = self._match_processes_to_claims(device, claims, strays, is_restart=is_restart)
-        used_mb_by_claim: Counter[int] = Counter()
-        unclaimed_processes: list[GpuUser] = []
-        for process, fences, is_certain in matches:
-            if not fences:
-                unclaimed_processes.append(process)
-            elif is_certain and process.memory_mb:
-                used_mb_by_claim[min(fences)] += process.memory_mb
-        for fence, claim_mb in used_mb_by_claim.items():
-            self._record_peak_memory(fence, claim_mb)
+        used_mb_by_claim, unclaimed_processes = self._split_processes_into_claimed_and_unclaimed(
+            device, claims, node_claims, previous_unclaimed_mb
+        )
 
         # Keep the previous estimate if the driver does not report the GPU's used memory.
         if used_mb is None:
@@ -159,6 +147,33 @@ class GpuMemoryAttribution:
             is_computing=detector.observe(condition, unclaimed_processes, non_desktop_mb, now, is_claimed=bool(claims)),
         )
 
+    def _split_processes_into_claimed_and_unclaimed(
+        self, device: GpuDevice, gpu_claims: Sequence[Claim], node_claims: Iterable[Claim], previous_unclaimed_mb: int
+    ) -> tuple[Counter[int], list[GpuUser]]:
+        """Returns the MiB that each claim's processes use on a GPU, and the processes that belong to no claim on it.
+
+        The MiB are keyed by the claim's fencing token, and also update the claim's recorded peak. A process that may
+        belong to a claim, but is not certain to, is in neither result.
+        """
+        pids_on_wrong_gpu = self._record_processes_on_wrong_gpu(device, gpu_claims, node_claims)
+        self.strays[device.identity] = pids_on_wrong_gpu
+        # Detect that the agent has just restarted. This process has then never measured the GPU, but has loaded the
+        # GPU's unclaimed memory from disk.
+        is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
+        matches = self._match_processes_to_claims(device, gpu_claims, pids_on_wrong_gpu, is_restart=is_restart)
+
+        used_mb_by_claim: Counter[int] = Counter()
+        unclaimed_processes: list[GpuUser] = []
+        for process, possible_claims, is_certain in matches:
+            if not possible_claims:
+                unclaimed_processes.append(process)
+            elif is_certain and process.memory_mb:
+                only_claim = min(possible_claims)
+                used_mb_by_claim[only_claim] += process.memory_mb
+        for fence, claim_mb in used_mb_by_claim.items():
+            self._record_peak_memory(fence, claim_mb)
+        return used_mb_by_claim, unclaimed_processes
+
     def _record_peak_memory(self, fencing_token: int, used_mb: int) -> None:
         peak_mb = max(used_mb, self._peak_mb_by_fence.get(fencing_token, 0))
         _put_and_evict_oldest(self._peak_mb_by_fence, fencing_token, peak_mb)
@@ -171,9 +186,8 @@ class GpuMemoryAttribution:
         `gpu_claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. Returns a map from
         the pid of each such process to its claim's id.
         """
-        # A program can claim a GPU on behalf of processes that are not its children, such as Ray actors. So if a user
-        # has such a claim on this GPU, accept all of that user's processes. Any claim may be of this kind, except a
-        # batch job's claim, which has `adopted_by` set.
+        # A program can claim a GPU on behalf of processes that are not its children, such as Ray actors. So accept all
+        # processes of a user who has a claim on this GPU. A batch job's claim (`adopted_by` is set) does not count.
         exempt_uids = {_uid_of_claim_user(claim) for claim in gpu_claims if claim.adopted_by is None}
 
         claim_id_by_pid: dict[int, str] = {}
@@ -189,14 +203,17 @@ class GpuMemoryAttribution:
                 claim_id_by_pid[process.pid] = claim.claim_id
                 stray_mb_by_claim[claim.fence] += process.memory_mb or 0
 
-        # Update each claim's peak memory on this GPU, and its peak over all GPUs.
         for fence, stray_mb in stray_mb_by_claim.items():
-            peaks_by_gpu = self._stray_mb_by_fence.get(fence, {})
-            peak_mb = max(stray_mb, peaks_by_gpu.get(device.index, 0))
-            _put_and_evict_oldest(self._stray_mb_by_fence, fence, peaks_by_gpu | {device.index: peak_mb})
-            if stray_mb:
-                self._record_peak_memory(fence, stray_mb)
+            self._record_peak_memory_on_wrong_gpu(fence, device.index, stray_mb)
         return claim_id_by_pid
+
+    def _record_peak_memory_on_wrong_gpu(self, fencing_token: int, gpu_index: int, used_mb: int) -> None:
+        """Updates a claim's peak memory on a GPU that the claim does not include, and its peak over all GPUs."""
+        peaks_by_gpu = self._stray_mb_by_fence.get(fencing_token, {})
+        peak_mb = max(used_mb, peaks_by_gpu.get(gpu_index, 0))
+        _put_and_evict_oldest(self._stray_mb_by_fence, fencing_token, peaks_by_gpu | {gpu_index: peak_mb})
+        if used_mb:
+            self._record_peak_memory(fencing_token, used_mb)
 
     def _match_processes_to_claims(
         self, device: GpuDevice, claims: Sequence[Claim], stray_pids: Container[int], *, is_restart: bool
@@ -211,49 +228,31 @@ class GpuMemoryAttribution:
         """
         processes = device.condition.processes
         previous_candidates = self._possible_fences_by_gpu.get(device.identity, {})
-        uid_by_fence = {claim.fence: _uid_of_claim_user(claim) for claim in claims}
-        # A process belongs to a claim by ancestry if the process, or one of its ancestors, requested or renewed the
-        # claim.
+        uid_by_claim = {claim.fence: _uid_of_claim_user(claim) for claim in claims}
         by_ancestry = {
             process.pid: self._find_claims_held_by_process_or_ancestor(process, claims) for process in processes
         }
-        fences_with_own_process = frozenset[int]().union(*by_ancestry.values())
+        claims_with_own_process = frozenset[int]().union(*by_ancestry.values())
 
         matches: list[tuple[GpuUser, frozenset[int], bool]] = []
         candidates_by_pid: dict[int, frozenset[int]] = {}
         for process in processes:
-            if fences := by_ancestry[process.pid]:
-                candidates_by_pid[process.pid] = fences
-                matches.append((process, fences, len(fences) == 1))
+            # The process tree decides if the process, or one of its ancestors, holds a claim.
+            if held_claims := by_ancestry[process.pid]:
+                candidates_by_pid[process.pid] = held_claims
+                matches.append((process, held_claims, len(held_claims) == 1))
                 continue
 
-            # A process that descends from no claim's process may belong to any claim that was on the GPU when the
-            # process appeared.
+            # Any other process, such as a container's, may belong to any claim that was on the GPU when the process
+            # appeared.
             if process.pid in stray_pids:
                 candidates = frozenset[int]()
             elif process.pid in previous_candidates:
                 candidates = previous_candidates[process.pid]
-            elif process.computes:
-                # After a restart of the agent every process looks new, so match a process only with its own user's
-                # claims.
-                candidates = frozenset(
-                    fence for fence, uid in uid_by_fence.items() if not is_restart or uid == process.uid
-                )
             else:
-                candidates = frozenset[int]()
+                candidates = _possible_claims_of_new_process(process, uid_by_claim, is_restart=is_restart)
             candidates_by_pid[process.pid] = candidates
-
-            # Do not attribute another user's process, such as a daemon, to a claim that has its own process on the GPU.
-            # Such a claim is assumed to do all its work in its own processes.
-            fences = frozenset(
-                fence
-                for fence in candidates & uid_by_fence.keys()
-                if fence not in fences_with_own_process or uid_by_fence[fence] == process.uid
-            )
-            # If only one claim matches, treat the match as certain when the process runs as the claim's user, as root,
-            # or as an unknown user.
-            is_certain = len(fences) == 1 and process.uid in (uid_by_fence[min(fences)], 0, None)
-            matches.append((process, fences, is_certain))
+            matches.append(_narrow_possible_claims_by_user(process, candidates, uid_by_claim, claims_with_own_process))
         self._possible_fences_by_gpu[device.identity] = candidates_by_pid
         return matches
 
@@ -281,6 +280,41 @@ class _UnclaimedMemory(NamedTuple):
     desktop_mb: int
 
 
+def _possible_claims_of_new_process(
+    process: GpuUser, uid_by_claim: Mapping[int, int], *, is_restart: bool
+) -> frozenset[int]:
+    """Returns the fencing tokens of the claims to which a process that has just appeared on a GPU may belong.
+
+    `uid_by_claim` maps the token of each claim on the GPU to the claim's user. A compute process may belong to any of
+    those claims. But after a restart of the agent, old processes look new too, so only the same user's claims match.
+    """
+    if not process.computes:
+        return frozenset()
+    return frozenset(fence for fence, uid in uid_by_claim.items() if not is_restart or uid == process.uid)
+
+
+def _narrow_possible_claims_by_user(
+    process: GpuUser,
+    candidates: frozenset[int],
+    uid_by_claim: Mapping[int, int],
+    claims_with_own_process: Container[int],
+) -> tuple[GpuUser, frozenset[int], bool]:
+    """Returns a GPU process, the `candidates` among the claims that it can belong to, and whether that is certain.
+
+    Claims are identified by fencing token. `uid_by_claim` holds the user of each claim that is still on the GPU.
+    """
+    # If a claim's own processes are on the GPU, assume that they do all its work. Another user's process, such as a
+    # daemon, then does not belong to that claim.
+    possible_claims = frozenset(
+        claim
+        for claim in candidates & uid_by_claim.keys()
+        if claim not in claims_with_own_process or uid_by_claim[claim] == process.uid
+    )
+    # A single match is certain if the process runs as the claim's user, as root, or as an unknown user.
+    is_certain = len(possible_claims) == 1 and process.uid in (uid_by_claim[min(possible_claims)], 0, None)
+    return process, possible_claims, is_certain
+
+
 def _estimate_unclaimed_memory(
     device: GpuDevice,
     claims: Sequence[Claim],
@@ -290,35 +324,48 @@ def _estimate_unclaimed_memory(
 ) -> _UnclaimedMemory:
     """Estimates how much of a GPU's used memory no claim accounts for, and how much of that is for graphics.
 
-    `used_mb_by_claim` maps a claim's fencing token to the memory of the processes that certainly belong to the claim.
+    New claims cannot get that memory. `used_mb_by_claim` maps a claim's fencing token to the memory of the processes
+    that certainly belong to the claim.
     """
     used_mb = device.used_mb or 0
     allowed_mb_by_claim = {claim.fence: _allowed_gpu_memory_mb(claim, device) for claim in claims}
 
-    # Add up three kinds of unclaimed memory: that of processes without a claim, what claims use beyond their allowance,
-    # and an estimated part of the memory that belongs to no process that the driver lists.
-    unclaimed_processes_mb = sum(process.memory_mb or 0 for process in unclaimed_processes)
+    # Memory is unclaimed if its process has no claim, or if a claim uses more than it is allowed.
+    unclaimed_processes_mb = _total_memory_mb(unclaimed_processes)
     excess_mb = sum(max(0, mb - allowed_mb_by_claim[fence]) for fence, mb in used_mb_by_claim.items())
-    unlisted_mb = max(0, used_mb - sum(process.memory_mb or 0 for process in device.condition.processes))
-    total_mb = unclaimed_processes_mb + excess_mb + unclaimed_use_mb(unlisted_mb, unlisted_mb, previous_unclaimed_mb)
-    # The unclaimed memory is at least the used memory minus the allowances of all claims, and at most the used memory.
+    # Some used memory belongs to no process that the driver lists. Count it as unclaimed up to the previous estimate.
+    unlisted_mb = max(0, used_mb - _total_memory_mb(device.condition.processes))
+    unclaimed_unlisted_mb = unclaimed_use_mb(unlisted_mb, unlisted_mb, previous_unclaimed_mb)
+    total_mb = unclaimed_processes_mb + excess_mb + unclaimed_unlisted_mb
+
+    # The total is at least what all claims together cannot explain, and at most the used memory.
     beyond_all_claims_mb = used_mb - sum(allowed_mb_by_claim.values())
     total_mb = min(used_mb, max(beyond_all_claims_mb, total_mb))
 
-    # On a GPU with a display, assume that memory which belongs to no listed process holds the desktop, up to a limit.
-    # Make no such assumption while an unclaimed process of unknown size is computing, because the memory may belong to
-    # that process.
-    is_idle_apu = device.group.unified and not _is_gpu_busy(device)
-    max_desktop_mb = _MAX_IDLE_APU_DESKTOP_MB if is_idle_apu else _MAX_DESKTOP_MB
-    has_unsized_process = any(process.computes and process.memory_mb is None for process in unclaimed_processes)
-    desktop_mb = min(unlisted_mb, max_desktop_mb) if device.condition.has_display and not has_unsized_process else 0
-
-    # Attribute memory to computing processes first, and only the remainder to graphics, because the sizes of the
-    # processes can add up to more than the GPU has in use.
-    computing_mb = excess_mb + sum(process.memory_mb or 0 for process in unclaimed_processes if not process.draws)
-    graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in unclaimed_processes if process.draws)
+    desktop_mb = _estimate_desktop_memory_mb(device, unlisted_mb, unclaimed_processes)
+    graphics_mb = desktop_mb + _total_memory_mb(process for process in unclaimed_processes if process.draws)
+    computing_mb = excess_mb + _total_memory_mb(process for process in unclaimed_processes if not process.draws)
+    # The reported sizes of the processes can add up to more than the total. If so, reduce the graphics part.
     graphics_mb = max(0, min(graphics_mb, total_mb - computing_mb))
     return _UnclaimedMemory(total_mb, graphics_mb, desktop_mb)
+
+
+def _estimate_desktop_memory_mb(device: GpuDevice, unlisted_mb: int, unclaimed_processes: Sequence[GpuUser]) -> int:
+    """Estimates how much of a GPU's memory holds the desktop.
+
+    `unlisted_mb` is the used memory that belongs to no process that the driver lists. On a GPU with a display, that
+    memory is assumed to hold the desktop, up to a limit.
+    """
+    # If the driver does not report the size of a compute process, the unlisted memory may belong to that process.
+    has_unsized_process = any(process.computes and process.memory_mb is None for process in unclaimed_processes)
+    if not device.condition.has_display or has_unsized_process:
+        return 0
+    is_idle_apu = device.group.unified and not _is_gpu_busy(device)
+    return min(unlisted_mb, _MAX_IDLE_APU_DESKTOP_MB if is_idle_apu else _MAX_DESKTOP_MB)
+
+
+def _total_memory_mb(processes: Iterable[GpuUser]) -> int:
+    return sum(process.memory_mb or 0 for process in processes)
 
 
 def _uid_of_claim_user(claim: Claim) -> int:

@@ -249,37 +249,45 @@ class QueuePlan:
     def _offer_or_reserve_resources(self, ticket: QueueTicket) -> bool:
         """Offers resources to a wait queue entry if its request fits now, or else reserves resources for it.
 
-        Resources are reserved only if the entry asks for a reservation. Returns True if the entry should be visited
-        again, because it could use another offer.
+        One entry stands for all callers on a node that wait for the same resources, and one offer serves one caller.
+        Returns True if the entry should be visited again, because it could use another offer.
         """
+        # On the first visit, give the entry its place in the queue.
         position = self._end_of_queue
-        summary = ticket.summary
         if ticket not in self._positions:
             self._positions[ticket] = position
             self._end_of_queue = position._replace(ahead=position.ahead + 1)
 
-        # `summary.tasks` is the number of grants that the entry's callers could use, and `ticket.size` is the number of
-        # identical claims that each caller needs.
-        fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _ResourcesForClaimsThatFit()
+        wants_grant = bool(ticket.summary.tasks)
+        claims_per_caller = ticket.size
+        fitting = self._allocate_claims_that_fit(ticket, position) if wants_grant else _ResourcesForClaimsThatFit()
         if ticket.is_gang_request:
             # For claims that must start together, only report how many fit, and make no offer. The requesting agent
             # decides when all its nodes are ready.
             self.grantable[ticket] = len(fitting.copies)
-        elif len(fitting.copies) == ticket.size:
+        elif len(fitting.copies) == claims_per_caller:
             self._offer_resources(ticket, fitting.copies)
-            # Make only one offer to the replacement of an ended worker, because the resources that were kept for the
-            # replacement are enough for only one claim.
-            if self._find_ended_worker_replaced_by(ticket.request):
-                return False
-            # Make only one offer to an entry that borrows reserved resources. Only the shortest time limit of its
-            # callers is known, so the other callers might still be running when the reservation starts.
-            is_borrowing = fitting.until != math.inf
-            wants_more = self.grantable[ticket] < min(summary.tasks, MAX_OFFERS_PER_TICKET)
-            return wants_more and not is_borrowing and not ticket.is_before_0_3
+            return self._can_use_another_offer(ticket, is_borrowing=fitting.until != math.inf)
 
-        if summary.reserves and len(position.reservations) < _MAX_RESERVATIONS:
+        wants_reservation = bool(ticket.summary.reserves)
+        if wants_reservation and len(position.reservations) < _MAX_RESERVATIONS:
             self._add_reservation(ticket, position)
         return False
+
+    def _can_use_another_offer(self, ticket: QueueTicket, *, is_borrowing: bool) -> bool:
+        """Returns True if a wait queue entry that was just offered resources may get an offer for another caller.
+
+        `is_borrowing` is True if the offered resources are reserved for another request that starts later.
+        """
+        # The resources that were kept free for a restarted worker are enough for only one claim.
+        if self._find_ended_worker_replaced_by(ticket.request):
+            return False
+        # Borrowed resources must be returned in time. Only the shortest time limit of the entry's callers is known, so
+        # a second caller might run for too long.
+        if is_borrowing:
+            return False
+        wants_more = self.grantable[ticket] < min(ticket.summary.tasks, MAX_OFFERS_PER_TICKET)
+        return wants_more and not ticket.is_before_0_3
 
     def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _ResourcesForClaimsThatFit:
         """Returns the resources for as many of a wait queue entry's claims as fit now, given its queue position.
@@ -344,33 +352,47 @@ class QueuePlan:
     def _add_reservation(self, ticket: QueueTicket, position: QueuePosition) -> None:
         """Reserves for a wait queue entry the resources that it would get at its earliest possible start.
 
-        If on-demand workers are in the way and may be evicted now, they are recorded in `self.eviction`.
+        The reservation keeps later requests from delaying the entry. If workers must be evicted to free the resources,
+        their eviction may also be planned.
         """
         claim_count = ticket.summary.reserves
         eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
         if eviction_set is None:
             starts = self._forecast_claim_starts(ticket, position, claim_count, self._expected_claim_ends)
         else:
-            # The request will fit once some on-demand workers have stopped. Reserve exactly the resources that those
-            # workers will free, even if another GPU would be free sooner.
-            worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
-            free_resources = position.free_resources_until(math.inf)
-            demand, binding = self._resolve_request_demand(ticket.request)
-            starts = list(islice(forecast_grants(free_resources, worker_ends, demand, binding, self.now), claim_count))
-
-            # Evict workers only if the waiting work could then start. That requires a caller that wants a grant and,
-            # for a multi-node request, that the other nodes are ready.
-            can_start = ticket.tasks and ticket.others_start <= self.now
-            if can_start and eviction_set.is_evictable_now and eviction_set.claims_to_cancel and self.eviction is None:
-                self.eviction = ticket, eviction_set.claims_to_cancel
+            starts = self._forecast_claim_starts_after_eviction(ticket, position, eviction_set)
+            self._plan_eviction_if_work_can_start(ticket, eviction_set)
 
         # Reserve nothing unless all the claims are expected to fit eventually.
-        if len(starts) == claim_count:
-            last_start = starts[-1]
-            starts_at = max(last_start.at, ticket.others_start)
-            allocations = tuple(start.amounts for start in starts)
-            reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
-            self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
+        if len(starts) != claim_count:
+            return
+        # A request for several nodes cannot start before its other nodes are ready (`others_start`).
+        last_start = starts[-1]
+        starts_at = max(last_start.at, ticket.others_start)
+        allocations = tuple(start.amounts for start in starts)
+        reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
+        self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
+
+    def _forecast_claim_starts_after_eviction(
+        self, ticket: QueueTicket, position: QueuePosition, eviction_set: EvictionSet
+    ) -> list[TimedAllocation]:
+        """Returns when each claim of a wait queue entry could start, if only the workers in `eviction_set` stop.
+
+        The entry thus reserves the resources that those workers will free, even if another GPU would be free sooner.
+        """
+        worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
+        free_resources = position.free_resources_until(math.inf)
+        demand, binding = self._resolve_request_demand(ticket.request)
+        grants = forecast_grants(free_resources, worker_ends, demand, binding, self.now)
+        return list(islice(grants, ticket.summary.reserves))
+
+    def _plan_eviction_if_work_can_start(self, ticket: QueueTicket, eviction_set: EvictionSet) -> None:
+        """Records in `self.eviction` which workers to evict now for a wait queue entry, unless it is already set."""
+        # Evicting is pointless unless the waiting work can then start. A caller must want a grant, and a request for
+        # several nodes needs its other nodes to be ready.
+        can_start = ticket.tasks and ticket.others_start <= self.now
+        if can_start and eviction_set.is_evictable_now and eviction_set.claims_to_cancel and self.eviction is None:
+            self.eviction = ticket, eviction_set.claims_to_cancel
 
     def _list_eviction_candidates(
         self, ticket: QueueTicket, position: QueuePosition, *, as_worker: bool = False
@@ -422,35 +444,40 @@ class QueuePlan:
         """
         demand, binding = self._resolve_request_demand(ticket.request)
         free_now = position.free_resources_until(math.inf)
-
-        # Collect the other events that will free resources: the end of the work that earlier queue entries are about to
-        # start, and the eviction of on-demand workers.
-        other_ends = [end for _, end in position.turns]
-        other_ends += [worker.expected_end for worker in self._list_eviction_candidates(ticket, position)]
-        # If an earlier queue entry has a reservation, assume that its work takes no time. This optimism makes all large
-        # requests queue on the node that will be empty first, instead of each keeping a different node idle. Do not
-        # assume this for a worker that is ranked before jobs, because a worker runs for a long time.
-        for reservation in position.reservations:
-            if not reservation.ticket.has_worker_priority:
-                other_ends += [
-                    TimedAllocation(reservation.start, reservation.is_certain, allocation)
-                    for allocation in reservation.copies
-                ]
-        other_ends.sort()
+        other_ends = self._forecast_ends_of_queued_work_and_evicted_workers(ticket, position)
 
         def forecast_from(free_resources: Stock) -> list[TimedAllocation]:
             all_ends = heapq.merge(get_claim_ends(), other_ends)
             return list(islice(forecast_grants(free_resources, all_ends, demand, binding, self.now), max_claims))
 
+        # A process without a claim can suddenly take memory, so that the request is no longer expected to fit. Such use
+        # is often brief. So remember that the request was expected to fit, and ignore such use for a while afterwards.
         starts = forecast_from(free_now)
         needed_claims = ticket.summary.reserves or 1
         if len(starts) >= needed_claims:
             ticket.ignores_unclaimed_until = self.now + _IGNORE_UNCLAIMED_USE_SECONDS
         elif ticket.ignores_unclaimed_until > self.now:
-            # The request was expected to fit until recently. Forecast again as if processes without a claim were using
-            # nothing, because their use is often brief.
             return forecast_from(free_resources_ignoring_unclaimed_use(free_now))
         return starts
+
+    def _forecast_ends_of_queued_work_and_evicted_workers(
+        self, ticket: QueueTicket, position: QueuePosition
+    ) -> list[TimedAllocation]:
+        """Returns when the work ahead of a wait queue entry, and any evictable workers, will free their resources."""
+        # Start with the work that has been offered resources, and is about to start.
+        ends = [end for _, end in position.turns]
+        ends += [worker.expected_end for worker in self._list_eviction_candidates(ticket, position)]
+        # Pretend that work with a reservation ends as soon as it starts. All large requests then choose the node that
+        # will be empty first, instead of each keeping a different node idle. Workers that are served before jobs are
+        # left out, because they run for a long time.
+        for reservation in position.reservations:
+            if not reservation.ticket.has_worker_priority:
+                ends += [
+                    TimedAllocation(reservation.start, reservation.is_certain, allocation)
+                    for allocation in reservation.copies
+                ]
+        ends.sort()
+        return ends
 
     @cached_property
     def _claims_including_ended_workers(self) -> list[Claim]:
@@ -511,24 +538,18 @@ class QueuePlan:
         return self._end_of_queue if ticket is None else self._positions.get(ticket, self._end_of_queue)
 
     def ticket_status(self, ticket: QueueTicket, now: float) -> TicketStatus:
-        """Returns the status of a wait queue entry, to be sent to the agent that is waiting.
+        """Returns the response to a waiting agent: what its queue entry can get now, or how long and why it waits.
 
         This method also works for an entry that was not admitted because the queue was full.
         """
         position = self.position(ticket)
         fitting = self._allocate_claims_that_fit(ticket, position)
         fitting_count = len(fitting.copies)
-
-        # For each expected start time, report how many of the requested claims will fit by then.
         claim_starts = self._forecast_claim_starts(ticket, position, ticket.size, lambda: self._pessimistic_claim_ends)
-        starts: list[ForecastStart] = []
-        claims_so_far = 0
-        for (start_at, is_certain), simultaneous in groupby(claim_starts, lambda start: (start.at, start.is_certain)):
-            claims_so_far += len(list(simultaneous))
-            starts.append(ForecastStart(max(0.0, start_at - now), claims_so_far, is_certain))
+        starts = _count_claims_by_start_time(claim_starts, now)
 
-        # Unless all claims fit now, explain why the request must wait. If possible, name the on-demand workers that
-        # could be evicted for the request.
+        # Unless all claims fit now, explain why the request must wait. If possible, name the workers that could be
+        # evicted for the request.
         eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
         eviction_reason = reason = ""
         if fitting_count != ticket.size:
@@ -536,15 +557,16 @@ class QueuePlan:
             reason = eviction_reason or self._explain_why_waiting(ticket, fitting_count)
 
         is_in_queue = ticket in self._positions
+        fits_after_eviction = eviction_set is not None
         return TicketStatus(
             grantable=self.grantable[ticket] if is_in_queue else fitting_count,
             within=max(0.0, fitting.until - now),
-            starts=tuple(starts),
+            starts=starts,
             ahead=position.ahead,
             reason=reason,
             blocker=self.blocker_kind(ticket),
             latest=max(0.0, self._forecast_start_from_time_limits(ticket) - now),
-            is_swap=eviction_set is not None,
+            is_swap=fits_after_eviction,
             unused_s=0.0 if eviction_set is None else eviction_set.seconds_since_last_use(now),
             may_evict=bool(eviction_reason),
             behind=self._describe_blocking_jobs(ticket, position),
@@ -740,6 +762,16 @@ class QueuePlan:
         for ended_worker, allocation in self._kept_resources_by_ended_worker.items():
             ticket_by_gpu |= dict.fromkeys(allocation.gpus, _build_queue_entry_for_replacement_worker(ended_worker))
         return ticket_by_gpu
+
+
+def _count_claims_by_start_time(claim_starts: Iterable[TimedAllocation], now: float) -> tuple[ForecastStart, ...]:
+    """Returns, for each expected start, the seconds until that start and how many claims will fit by then."""
+    starts: list[ForecastStart] = []
+    claims_so_far = 0
+    for (start_at, is_certain), simultaneous in groupby(claim_starts, lambda start: (start.at, start.is_certain)):
+        claims_so_far += len(list(simultaneous))
+        starts.append(ForecastStart(max(0.0, start_at - now), claims_so_far, is_certain))
+    return tuple(starts)
 
 
 def _describe_worker(claim: Claim) -> str:

@@ -315,32 +315,40 @@ class ClaimStore:
         return stored._replace(paused_until=self._clock.unix() + GRANT_PAUSE_SECONDS)
 
     def _decode_snapshot(self, snapshot: Any) -> StoredClaims:
-        """Builds the stored state from the contents of the snapshot file and from the change log."""
+        """Builds the stored state from the contents of the snapshot file and from the log of later changes."""
         # Apply the change log, unless the snapshot is from an earlier boot. The key "changes" holds the random token
         # that identifies the change log belonging to this snapshot.
         if self._state is not None and "changes" in snapshot and snapshot["boot"] == self._clock.boot:
             changes = self._state.load_changes(_CLAIMS_FILE, str(snapshot["changes"]))
             snapshot = self._replay_change_log(snapshot, changes)
 
-        # If the wall clock was set since the last run, shift the stored times by the same amount. The amount is the
-        # change in the machine's boot time (`zero`). On a machine without a clock battery, it can be years.
-        can_compare_boot_times = self._clock.boot and "zero" in snapshot
-        shift = self._clock.zero - float(snapshot["zero"]) if can_compare_boot_times else 0.0
+        shift = self._wall_clock_shift_since_snapshot(snapshot)
         claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in snapshot["claims"][:MAX_CLAIMS]]
-        fence = int(snapshot["fence"])
+        last_fencing_token = int(snapshot["fence"])
         ended_ids = [str(claim_id) for claim_id in snapshot.get("ended", ())]
 
         # After a reboot, discard all claims. The latest fencing tokens may not have reached the disk, so skip all
         # tokens that were reserved in advance. No token is then issued twice.
         if self._clock.has_rebooted(snapshot):
-            empty_ledger = ClaimLedger((), max(fence, self._highest_reserved_fence))
+            empty_ledger = ClaimLedger((), max(last_fencing_token, self._highest_reserved_fence))
             return StoredClaims(empty_ledger, {}, [*ended_ids, *(claim.claim_id for claim in claims)])
 
+        # If the previous run had paused granting new claims, continue that pause, but never for longer than a new
+        # pause.
         unclaimed_use_mb = {name: int(mb) for name, mb in snapshot.get("foreign", {}).items()}
         paused_until = float(snapshot["paused_until"]) + shift if snapshot.get("paused_until") else 0.0
-        ledger = ClaimLedger(claims, fence)
+        ledger = ClaimLedger(claims, last_fencing_token)
         paused_until = min(paused_until, self._clock.unix() + GRANT_PAUSE_SECONDS)
         return StoredClaims(ledger, unclaimed_use_mb, ended_ids, paused_until)
+
+    def _wall_clock_shift_since_snapshot(self, snapshot: Any) -> float:
+        """Returns by how many seconds the wall clock was set forward since `snapshot` was written, or 0 if unknown.
+
+        Setting the clock changes the machine's apparent boot time, which the snapshot stores as "zero". On a machine
+        without a clock battery, the change can be years.
+        """
+        can_compare_boot_times = self._clock.boot and "zero" in snapshot
+        return self._clock.zero - float(snapshot["zero"]) if can_compare_boot_times else 0.0
 
     def _replay_change_log(self, snapshot: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
         """Returns a copy of the stored `snapshot` of all claims with the logged `changes` applied."""

@@ -64,9 +64,8 @@ class UnclaimedComputeDetector:
         in use without a claim, apart from the desktop's memory.
         """
         job_pids = _find_possible_job_pids(condition, unclaimed_processes, unclaimed_mb)
-        has_job_load = bool(job_pids) and (condition.utilisation or 0) >= _min_utilisation_to_count_as_computing(
-            condition, job_pids
-        )
+        utilisation = condition.utilisation or 0
+        has_job_load = bool(job_pids) and utilisation >= _min_utilisation_to_count_as_computing(condition, job_pids)
 
         # The driver reports one load figure for the whole GPU. While the GPU is claimed, and shortly afterwards, that
         # load may come from the claim's work. So blame unclaimed processes for the load only after that time.
@@ -75,6 +74,7 @@ class UnclaimedComputeDetector:
         if has_job_load and now >= load_is_reliable_at:
             self._computing_pids = frozenset(job_pids)
         else:
+            # Only forget the processes that are gone.
             self._computing_pids &= job_pids
 
         # A job may pause briefly, so stop counting the processes as computing only after a long time without load.
@@ -84,8 +84,7 @@ class UnclaimedComputeDetector:
             self._computing_pids = frozenset()
             self._load_stopped_at = math.inf
 
-        # Record when the result can next change: when the load can no longer stem from an ended claim, or when a pause
-        # in the load has lasted too long.
+        # Record when one of the two timeouts above expires, because the result can change then.
         if has_job_load and now < load_is_reliable_at:
             self.next_update_at = load_is_reliable_at
         else:
