@@ -1,11 +1,13 @@
-"""`BackfillReservation`: chooses the nodes that hold back freed capacity for a group of waiting requests.
+"""`BackfillReservation`: chooses the nodes that set freed resources aside for a group of waiting requests.
 
-Reserving on every node would leave many GPUs idle, and reserving on none would let small jobs starve large ones. So the
-wait group reserves on the nodes where it can start soonest, and that choice is reviewed as claims end. A reservation
-that moved all the time would starve the wait group too. Two rules prevent that:
+A large job would starve if small jobs took each GPU as soon as it became free. So some nodes set freed GPUs aside
+(reserve them) for the large job. Reserving on every node would leave many GPUs idle, so only the nodes where the job
+can start soonest reserve. Those nodes are chosen again as claims end.
 
-- The new nodes first reserve on trial. The old nodes are given up only when the new nodes have confirmed that the
-  wait group would start earlier there.
+A reservation that moved all the time would starve the job too. Two rules prevent that:
+
+- For a trial period, both the old and the new nodes reserve. The old nodes are given up only when the new nodes have
+  confirmed that the job would start earlier there.
 - Most start times are guesses, and a node whose jobs have only just started always gets an early guess. So each move
   that rests on a guess doubles the minimum time until the next such move. Eventually the reservation stays in place
   for longer than the running jobs last.
@@ -23,13 +25,14 @@ from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.groups.shape import GroupShape
 from ..node.claims.queue_messages import ForecastStart
 
-# A waiting request moves its reservation to other nodes only if it could start at least this much earlier.
+# A waiting request has certain nodes set freed resources aside for it. The request switches to other nodes only if it
+# could start at least this many seconds earlier there.
 _MIN_GAIN_TO_MOVE_SECONDS = 1.0
-# Start times that nodes forecast are often guesses. When a reservation first moves to other nodes because of a guess,
-# it stays there for this many seconds before another guess can move it.
+# A waiting request may switch the nodes that reserve resources for it, based on a guessed start time. After the first
+# such switch, further guesses are ignored for this many seconds.
 _FIRST_MOVE_COOLDOWN_SECONDS = 1.0
-# If a node's forecast is only a guess, a waiting request moves its reservation to other nodes only if its wait would be
-# this many times shorter there.
+# A waiting request may switch the nodes that reserve resources for it. If the start times are only guesses, the wait on
+# the new nodes must be this many times shorter.
 _GUESSED_WAIT_FACTOR = 2
 
 Layout = Mapping[str, int]
@@ -37,11 +40,12 @@ Layout = Mapping[str, int]
 
 
 class NodeForecast(NamedTuple):
-    """A node's forecast of when it can grant the claims that a waiting request asks for.
+    """A node's prediction of when it will have enough free resources for a waiting request.
 
-    `starts` holds the forecast times, on this agent's clock. `reserves` is the number of claims for which the node was
-    holding capacity back when it answered. If the node would have to evict idle workers to make room, `unused_s` is how
-    long those workers have been idle. `unused_s` is infinity if the node has free capacity.
+    - `starts` holds the predicted times, on this agent's clock.
+    - `reserves` is the number of claims for which the node was setting resources aside when it answered.
+    - `unused_s` is the idle time of the workers that the node would have to evict to make room. It is infinity if the
+      node has free capacity.
     """
 
     part: CopiesOnNode
@@ -59,11 +63,10 @@ class NodeForecast(NamedTuple):
 
 
 class BackfillReservation:
-    """Tracks the nodes that hold back freed capacity for a set of identical waiting requests.
+    """Chooses the nodes that set freed resources aside for waiting requests, so that small jobs cannot starve them.
 
-    `layout` gives the number of claims reserved on each node. `trial_layout` is a possible replacement for `layout`.
-    The nodes in `trial_layout` also hold capacity back, until `review_reserved_nodes` decides whether the requests
-    would start earlier on those nodes.
+    `layout` maps the id of each chosen node to the number of claims reserved there. `trial_layout` does the same for
+    nodes that may replace the chosen nodes. Both sets of nodes reserve resources until one set has won.
     """
 
     def __init__(self, shape: GroupShape) -> None:
@@ -71,59 +74,66 @@ class BackfillReservation:
         self.layout: Layout = {}
         self.trial_layout: Layout = {}
         self._move_cooldown_s = 0.0
-        """Seconds for which a reservation that has moved to other nodes may not move again on a guessed start time."""
+        """After the reservation has moved to other nodes, guessed start times are ignored for this many seconds."""
         self._move_cooldown_until = 0.0
 
     def claims_reserved_on_node(self, node_id: str) -> int:
-        """Returns for how many claims the node should hold capacity back, whether as a firm choice or on trial."""
+        """Returns the number of claims for which the node should set freed resources aside."""
         return max(self.layout.get(node_id, 0), self.trial_layout.get(node_id, 0))
 
     def record_grant(self) -> None:
-        """Records that a request was granted, so that the reservation may move at once for the next waiting request."""
+        """Records that a request was granted. The next request may then reserve on other nodes without delay."""
         self._move_cooldown_s = self._move_cooldown_until = 0.0
 
     def review_reserved_nodes(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
-        """Takes one step towards holding capacity back on the nodes where the waiting requests can start soonest.
+        """Moves the waiting requests' reservation to the nodes on which they can start soonest.
 
-        Moving the reservation takes two calls. The first call has the new nodes hold capacity back on trial, and a
-        later call accepts or rejects those nodes. `forecasts` holds each node's forecast by node id, in order of
-        preference. A layout maps node ids to the number of claims reserved there.
+        A move takes two calls. The first call asks the new nodes to reserve resources too, as a trial. A later call,
+        after those nodes have answered, keeps either the old or the new nodes.
+
+        `forecasts` holds each node's predicted start times by node id, best node first. A "layout" maps node ids to the
+        number of claims reserved there.
         """
         current_start = _forecast_start_on_all_nodes(self.layout, forecasts)
-        if current_start is None or not self._is_layout_valid(forecasts):
-            # There is no usable reservation, so choose the best nodes without a trial.
+        if current_start is None or not self._do_reserved_nodes_meet_placement_rules(forecasts):
+            # No nodes are reserved yet, or the reserved nodes can no longer serve the request. Switch to the best nodes
+            # at once.
             self.layout = self._choose_nodes_with_earliest_start(forecasts, now)
             self.trial_layout = {}
         elif not self.trial_layout:
-            # Begin a trial if other nodes promise a much earlier start.
+            # If other nodes promise a much earlier start, ask those nodes to reserve resources too.
             best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
             best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
             self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
-        elif self._have_trial_nodes_reserved(forecasts):
-            # End the trial. Move the reservation if the trial nodes still promise a much earlier start.
+        elif self._have_new_nodes_confirmed_reservation(forecasts):
+            # Both the old and the new nodes have reserved resources. Keep the new nodes only if they still promise a
+            # much earlier start.
             trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
             if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
                 self.layout = self.trial_layout
                 self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
             self.trial_layout = {}
 
-    def _have_trial_nodes_reserved(self, forecasts: Mapping[str, NodeForecast]) -> bool:
-        """Returns True if each node that was asked to hold capacity back on trial now does so, or has no forecast."""
+    def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, NodeForecast]) -> bool:
+        """Returns True if all the nodes to which the reservation may move have confirmed that they reserve resources.
+
+        A node that is missing from `forecasts` is not waited for.
+        """
         return all(
             node_id not in forecasts or forecasts[node_id].reserves >= copies
             for node_id, copies in self.trial_layout.items()
         )
 
     def _start_move_cooldown(self, now: float, *, is_guess: bool) -> None:
-        """Keeps guessed start times from moving the reservation to other nodes for a while.
+        """Starts a period during which a mere guess of a start time cannot move the reservation to other nodes.
 
-        If the latest move was itself based on a guess, that period doubles.
+        `is_guess` means that the move just made was based on a guess. The period then doubles.
         """
         if is_guess:
             self._move_cooldown_s = 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
         self._move_cooldown_until = now + self._move_cooldown_s
 
-    def _is_layout_valid(self, forecasts: Mapping[str, NodeForecast]) -> bool:
+    def _do_reserved_nodes_meet_placement_rules(self, forecasts: Mapping[str, NodeForecast]) -> bool:
         """Returns False if the reserved nodes no longer satisfy the request's rules for distributing its claims.
 
         The rules refer to node labels, such as the rack, and a label can change while the request waits.

@@ -34,11 +34,11 @@ from .search import ClaimSearch
 from .stalls import SearchOnce, StalledSearchWatchdog
 from .waitlist import Waitlist
 
-# Maximum number of identical requests that search for a node at the same time. Results are returned in order of
-# arrival, so this also limits how many granted claims can sit unused while one older request is still searching.
+# Maximum number of identical requests that search for a node at the same time. One slow search delays the results of
+# all younger requests, so this also limits how many granted claims can sit unused.
 _MAX_CONCURRENT_SEARCHES = 2 * MAX_CONCURRENT_REQUESTS
-# A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
-# claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
+# A request that has got its claim may still have to wait for older requests to finish. Its caller expects a fresh
+# lease. So the claim is renewed first if that wait took more than this many seconds.
 _RENEW_AFTER_HELD_SECONDS = 0.2
 
 
@@ -54,13 +54,13 @@ class SearchBurst:
         self._waitlist = waitlist
         self._stall_watchdog = StalledSearchWatchdog(node_client)
         self.size: int = 0
-        """The number of requests that are inside `search`, including those still waiting for permission to start."""
+        """The number of identical requests that are searching for a node, or waiting for their turn to search."""
         self._admission_lock = trio.StrictFIFOLock()
         """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
         self._admitted_requests: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
-        A request's event is set when all older requests have returned from `search`.
+        A request's event is set when all older requests have finished their searches.
         """
         self._search_ended = trio.lowlevel.ParkingLot()
         """The next request sleeps here until it may search. That request is woken whenever an earlier search ends."""
@@ -81,7 +81,7 @@ class SearchBurst:
         arrived_behind_others = self.size > 0
         outcome: ReserveOutcome | None = None
         held_back_s = 0.0
-        with trio.move_on_at(deadline) as timeout, self._track_request() as is_oldest:
+        with trio.move_on_at(deadline) as timeout, self._count_request_as_in_progress() as is_oldest:
             if not await self._wait_for_admission(request, is_oldest):
                 return None
             outcome = await self._stall_watchdog.search_with_restarts(request, deadline, search_once)
@@ -111,12 +111,13 @@ class SearchBurst:
                 reason=f"waited {waited_s:.0f} s in vain for {demand}; {self._stall_watchdog.cause_of_delay()}"
             )
         if outcome and outcome.claims and held_back_s > _RENEW_AFTER_HELD_SECONDS:
-            # Renew the claims, because the caller assumes that their leases have only just begun.
+            # Part of each lease was used up while this request waited for older requests. Renew the claims, because the
+            # caller expects fresh leases.
             return await self._renew_claims(request, outcome)
         return outcome
 
     @contextlib.contextmanager
-    def _track_request(self) -> Generator[trio.Event]:
+    def _count_request_as_in_progress(self) -> Generator[trio.Event]:
         """Counts one request in `self.size` for the duration of the `with` block.
 
         Yields an event that is set once this request is the oldest request that is searching. The request may return
@@ -130,8 +131,8 @@ class SearchBurst:
         finally:
             self.size -= 1
             self._stall_watchdog.set_request_count(self.size)
-            # If the request was admitted to the search, let the oldest remaining request return its result, and wake
-            # the request that is waiting for admission.
+            # The request is finished. If it was searching, the next oldest request may now return its result, and
+            # another request may begin to search.
             if is_oldest in self._admitted_requests:
                 self._admitted_requests.remove(is_oldest)
                 if self._admitted_requests:
@@ -179,8 +180,7 @@ class SearchBurst:
             max_count = 2 * searching_count + MAX_CONCURRENT_REQUESTS
             fitting_count = await ClaimSearch(self._node_client, request).count_fitting_requests(max_count)
             self._admissions_left = fitting_count - searching_count
-        # Other searches may have finished while the capacity was counted. If none is left, this request may always
-        # search.
+        # The other searches may all have finished during the `await` above. A request that is alone may always search.
         return self._admissions_left > 0 or not self._admitted_requests
 
     async def _renew_claims(self, request: ReserveRequest, outcome: ReserveOutcome) -> ReserveOutcome | None:

@@ -67,10 +67,10 @@ class NeededCapacity(NamedTuple):
     shape: GroupShape = ONE_COPY
 
     def blocking_workers(self, stopping_workers: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the cancelled workers that are in the way of a refused request.
+        """Returns the cancelled workers that must stop before a refused request can be granted.
 
-        These are the workers on each node that, without its cancelled workers, could grant at least one of the
-        request's claims. Returns [] if the request would not fit even after all the cancelled workers have stopped.
+        A worker counts if its node would have room for at least one of the request's claims once that node's cancelled
+        workers have stopped. Returns [] if the request would not fit even after all the workers have stopped.
         """
         capacity: list[CopiesOnNode] = []
         blockers: list[StoppingWorker] = []
@@ -120,11 +120,12 @@ class CancelledWorkers:
         needed_capacity: Callable[[_Result], Awaitable[NeededCapacity | None]],
         timeout_s: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
-        """Calls `attempt` to request resources, and retries while the caller's cancelled workers still hold them.
+        """Requests resources, and retries each time that a worker that the caller has cancelled frees its resources.
 
-        A retry happens each time that one of those workers stops, for up to `timeout_s`. Returns the result of the last
-        attempt, and the workers that still block the request. `needed_capacity` takes the result of an attempt, and
-        returns the capacity that the request needs, or None if the request was granted.
+        `attempt` makes the request once. `needed_capacity` takes the result, and returns what the request needs, or
+        None if the request was granted. Retries end after `timeout_s`.
+
+        Returns the last result, and the cancelled workers that still block the request.
         """
         deadline = min(trio.current_time() + timeout_s, trio.current_effective_deadline() - _DEADLINE_MARGIN_SECONDS)
         stopping_workers = self.stopping_workers_of_user(caller)
@@ -177,7 +178,8 @@ class CancelledWorkers:
 def _node_resources_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
     """Returns a node's resources as they will be once these claims have ended.
 
-    The node's current resources (`stock`) are known from gossip, which may already show some of the claims as ended.
+    `stock` describes the node's resources according to the latest gossip. That gossip may already show some of the
+    claims as ended.
     """
     for claim in claims:
         amounts = {**claim["resources"], CPUS: round(claim["cpus"] * MILLI_PER_UNIT), MEMORY: claim["memory_mb"]}

@@ -73,7 +73,11 @@ async def fetch_wait_queues(node_client: NodeClient, caller: Caller) -> NodeAnsw
 
 
 async def nodes_to_search_for_claim(node_client: NodeClient, caller: Caller) -> list[NodeRecord]:
-    """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
+    """Returns the nodes to ask when looking up a claim id.
+
+    The id may belong to a granted claim, or to a request that is still waiting. So the list has this node, the nodes
+    that may have granted claims, and the nodes from which waiting requests may have been sent.
+    """
     view = node_client.agent.view
     node_ids = [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))]
     if len(view) > _MAX_CLUSTER_SIZE_TO_ASK_ALL:
@@ -97,13 +101,13 @@ class IdMatchMode(enum.IntEnum):
     EXACT = 0
     """Only an exact match counts."""
     OF_PROGRAM = 1
-    """Matches an id that a program passes. The id may be a prefix of an id that shoal has generated.
+    """For an id that comes from a program. An id that shoal has generated may be abbreviated.
 
-    If a claim with this id has ended, the program probably means that claim. Another user's claim with the same id then
-    matches only if that user's claim is on this node.
+    Two users can choose the same id. If one claim with the id has ended, the program probably means the ended claim.
+    Other users' claims on other nodes are then ignored.
     """
     TYPED = 2
-    """Matches an id that a person types. The id may be a prefix of an id that shoal has generated."""
+    """For an id that a person has typed. An id that shoal has generated may be abbreviated."""
     PREFIX = 3
     """The given id may be a prefix of any claim id, including one that a user has chosen."""
 
@@ -141,9 +145,11 @@ async def find_claims(
 
     # If a claim with this id has ended, a program that passes the id probably means the ended claim. Ignore other
     # users' claims on other nodes in that case.
-    skips_others = has_ended and match_mode is IdMatchMode.OF_PROGRAM
+    ignores_remote_other_users = has_ended and match_mode is IdMatchMode.OF_PROGRAM
     entries = claims + waiters
-    matches = _select_best_id_matches(node_client.agent, caller, entries, wanted_id, skips_others=skips_others)
+    matches = _select_best_id_matches(
+        node_client.agent, caller, entries, wanted_id, ignores_remote_other_users=ignores_remote_other_users
+    )
     if not matches and not has_ended:
         # Try the id as a prefix. Skip this if a claim with exactly this id has ended, because the caller then means the
         # ended claim, and not a claim with a longer id.
@@ -164,7 +170,7 @@ async def find_claims(
     return MatchingClaims(granted, [match for match in matches if match not in granted], has_ended, silent_names)
 
 
-class _IdMatchRank(NamedTuple):
+class _IdMatchSortKey(NamedTuple):
     """A sort key for the claims that match an id. The caller most likely means the claim with the smallest key."""
 
     is_from_other_agent_or_uid: bool
@@ -174,20 +180,20 @@ class _IdMatchRank(NamedTuple):
 
 
 def _select_best_id_matches(
-    agent: RequestingAgent, caller: Caller, entries: list[Answer], wanted_id: str, *, skips_others: bool
+    agent: RequestingAgent, caller: Caller, entries: list[Answer], wanted_id: str, *, ignores_remote_other_users: bool
 ) -> list[Answer]:
     """Returns the claims and waiting requests among `entries` that the caller most likely means by `wanted_id`.
 
-    Only the whole id of a claim or of a group of claims matches. If `skips_others` is true, other users' entries match
-    only if they are on this node.
+    Only the whole id of a claim or of a group of claims matches. If `ignores_remote_other_users` is true, other users'
+    entries match only if they are on this node.
     """
     local_node_id = agent.node_id
 
-    def rank(entry: Answer) -> _IdMatchRank:
+    def rank(entry: Answer) -> _IdMatchSortKey:
         # The field `holder` is the id of the agent through which the claim was requested.
         is_own = (entry["holder"], entry["uid"]) == (local_node_id, caller.uid)
         is_of_same_user = is_own or is_same_user(agent, caller, entry.get("user", ""))
-        return _IdMatchRank(
+        return _IdMatchSortKey(
             is_from_other_agent_or_uid=not is_own,
             is_of_other_user=not is_of_same_user,
             matches_only_group_id=entry["claim_id"] != wanted_id,
@@ -195,7 +201,7 @@ def _select_best_id_matches(
         )
 
     matches = [entry for entry in entries if wanted_id in (entry["claim_id"], _claim_id_without_index(entry))]
-    if skips_others:
+    if ignores_remote_other_users:
         matches = [entry for entry in matches if not rank(entry).is_of_other_user_on_other_node]
     if not matches:
         return []

@@ -48,8 +48,8 @@ _MAX_REMEMBERED_GRANTS = 4096
 # it discovers them, and checks every `_POLL_SECONDS` whether it has finished.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
-# For this many seconds after a request has stopped waiting, the agent remembers when that wait began. This lets a job
-# that fails to start request its resources again without losing its position in the wait queue.
+# For this many seconds after a request has stopped waiting, the agent remembers when that wait began. A job that then
+# fails to start can request its resources again, and keeps its old position in the wait queue.
 _REMEMBER_WAIT_SECONDS = 180.0
 # A request that arrives after identical requests may have to wait for their searches. It gets at least this many
 # seconds to finish its own search, even if its caller asked for a shorter wait.
@@ -106,10 +106,7 @@ class ClaimCoordinator:
         self._pending_searches = PendingSearches(self.node_client)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
-        """The requests that are searching for a node before they resort to the wait queue.
-
-        Each value holds one set of identical requests, and is stored under their `wait_group_key`.
-        """
+        """The requests that are searching for a free node, with identical requests grouped under one key."""
         self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
@@ -143,9 +140,9 @@ class ClaimCoordinator:
     async def cancel_and_report(self, request: WaitingRequest) -> None:
         """Cancels a waiting request, and returns when the request's client has been told about the cancellation.
 
-        The trio task that runs the request answers the client only after it has left the nodes' wait queues, which
-        takes seconds if a node does not answer. If this agent crashed meanwhile, the client would send the request
-        again, and the cancelled request could still be granted.
+        Normally the client is told only after the request has left the nodes' wait queues, which can take seconds. If
+        this agent crashed during that time, the client would resend the request, and the cancellation would be lost. So
+        the client is told at once.
         """
         self.cancel(request)
         if (report := self._cancel_reports.get((request.caller.uid, request.claim_id))) is not None:
@@ -161,8 +158,8 @@ class ClaimCoordinator:
             return await self._reserve_once(request, wait)
 
         # The user has just cancelled workers, which may still hold the resources that this request needs. So retry the
-        # request each time that one of those workers stops. Clear `since_round`, so that no retry reuses the nodes'
-        # earlier reports of their claims.
+        # request each time that one of those workers stops. Clearing `since_round` makes each retry fetch fresh data
+        # from the nodes.
         request = attrs.evolve(request, since_round=None)
 
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
@@ -177,8 +174,8 @@ class ClaimCoordinator:
             needed_capacity,
             REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS,
         )
-        # If a cancelled worker still blocks the request, the search may have skipped the worker's node because it
-        # looked full. Add a refusal for that node, to tell the caller the cause.
+        # The search may have skipped a node that looked full only because a cancelled worker is still stopping there.
+        # Add a refusal for that node, so that the caller learns the cause.
         node = self._agent.view.get(blocking_workers[0].claim["node_id"]) if blocking_workers else None
         if node is not None and all(refusal.node.node_id != node.node_id for refusal in outcome.refusals):
             return outcome._replace(refusals=(NodeRefusal(node, STOPPING_HINT), *outcome.refusals))
@@ -194,8 +191,8 @@ class ClaimCoordinator:
             waiter = Waiter(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
             self._cancel_reports[key] = wait.report_cancel
             try:
-                # If the caller has waited before, determining when that wait began may have taken a while. Start the
-                # timeouts only now in that case.
+                # The timeouts normally count from the request's arrival. For a caller that has waited before, the step
+                # above may have called other nodes, so count from now.
                 started_at = trio.current_time() if wait.waited_s else arrived_at
                 outcome = await self._search_or_wait(request, wait, started_at, waiter)
             finally:
@@ -227,12 +224,14 @@ class ClaimCoordinator:
     async def _determine_wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
-        The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue. So
-        the result is normally no earlier than the start of the oldest wait that this agent has seen from the same user.
-        An agent that has just restarted has lost those records, and trusts the caller instead.
+        A caller that resends a request reports how long it has already waited (`wait.waited_s`). The caller could
+        exaggerate to jump the queue, so the agent checks the report against its own records of that user's waits. An
+        agent that has just restarted has no records, and trusts the caller.
         """
         if not wait.waited_s:
             return arrived_at
+
+        # Give the caller no more credit than the oldest wait that this agent has seen from the same user.
         reported_start = arrived_at - wait.waited_s
         agent_uptime_s = self._agent.vitals_time()
         earliest_known_start = min(arrived_at, self._oldest_wait_start(request.caller.uid))
@@ -336,10 +335,10 @@ class ClaimCoordinator:
     async def _search_without_queueing(
         self, request: ReserveRequest, driver_wait: SlowDriverWait, *, waits: bool
     ) -> ReserveOutcome:
-        """Searches for nodes that grant the request, without queueing.
+        """Searches for nodes that grant the request now, without joining any wait queue.
 
-        If this agent has just started and finds no node to ask, a request that will not wait for capacity searches a
-        second time, after the agent has had time to discover the other nodes.
+        An agent that has just started may not know any suitable node yet. In that case it waits until it has discovered
+        the cluster, and searches again. That second search is skipped if the request can queue instead (`waits`).
         """
         search = ClaimSearch(self.node_client, request, driver_wait)
         key = (request.caller.uid, request.claim_id)
@@ -351,10 +350,10 @@ class ClaimCoordinator:
 
     def _oldest_wait_start(self, uid: int) -> float:
         """Returns the start time of the user's oldest wait that is still going on or has ended recently."""
-        waits = self._recent_waits(uid)
+        waits = self._recently_ended_waits_of_user(uid)
         return min(waits[0][0] if waits else math.inf, self.waitlist.oldest_wait_start(uid))
 
-    def _recent_waits(self, uid: int) -> deque[tuple[float, float]]:
+    def _recently_ended_waits_of_user(self, uid: int) -> deque[tuple[float, float]]:
         """Returns the (start, end) times of the user's recently ended waits for capacity, after dropping older ones."""
         waits = self._ended_waits_by_uid.setdefault(uid, deque())
         while waits and waits[0][1] < trio.current_time() - _REMEMBER_WAIT_SECONDS:
@@ -363,9 +362,9 @@ class ClaimCoordinator:
 
     def _record_finished_wait(self, uid: int, waiting_since: float) -> None:
         """Records that the user's wait for capacity, which began at `waiting_since`, has ended now."""
-        waits = self._recent_waits(uid)
-        # Drop the recorded waits that began no earlier than this wait, because only the earliest start is ever looked
-        # up.
+        waits = self._recently_ended_waits_of_user(uid)
+        # Only the earliest start time is ever looked up. So drop the recorded waits that began at the same time as this
+        # wait or later.
         while waits and waits[-1][0] >= waiting_since:
             waits.pop()
         waits.append((waiting_since, trio.current_time()))
@@ -390,7 +389,11 @@ class ClaimCoordinator:
     async def _search_until_deadline(
         self, search: ClaimSearch, uid_and_claim_id: tuple[int, str], driver_wait: SlowDriverWait
     ) -> ReserveOutcome:
-        """Returns the existing claims if the request is a repeat, or else searches for nodes until the deadline."""
+        """Searches for nodes that grant the request, and returns a refusal if the request's deadline passes first.
+
+        A client may resend a request that was already granted. The client then gets the same claims again, without a
+        search.
+        """
         with driver_wait.deadline_scope():
             return await self._answer_repeated_request(search, uid_and_claim_id) or await search.run()
         return search.refusal_outcome(gave_up=True)
@@ -403,11 +406,13 @@ class ClaimCoordinator:
     async def _answer_repeated_request(
         self, search: ClaimSearch, uid_and_claim_id: tuple[int, str]
     ) -> ReserveOutcome | None:
-        """Answers a repeated request by asking the nodes that granted its claim id before.
+        """Returns the existing claims to a client that has resent a request that was already granted.
 
-        A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
-        the id was not granted before, or if one of the earlier claims or nodes is gone. If one of the nodes does not
-        answer, the request is refused without trying other nodes.
+        A normal search would not find those claims, because they can make their nodes look full. So this method asks
+        the nodes that granted the claims.
+
+        Returns None if a normal search is needed: the claim id is new, or one of the earlier claims or nodes is gone.
+        Returns a refusal if one of the nodes does not answer.
         """
         if uid_and_claim_id not in self._grants:
             return None

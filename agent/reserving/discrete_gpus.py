@@ -74,11 +74,10 @@ def _without_integrated_gpus(request: ReserveRequest) -> ReserveRequest:
 
 
 async def is_gpu_choice_outdated(node_client: NodeClient, request: ReserveRequest) -> bool:
-    """Returns True if the cluster has changed so that a waiting request's choice of GPU type is out of date.
+    """Returns True if it must be decided again whether a waiting request may use integrated graphics.
 
-    Whether the request may use integrated graphics was decided when the request was built, and depends on whether
-    discrete GPUs could serve it. That can change: a node with such GPUs may be closed to new work (cordoned), or a
-    long-running worker may take the last such GPU.
+    When the request was built, integrated graphics were ruled out if discrete GPUs could serve it. The cluster can
+    change during the wait. For example, the last node with discrete GPUs may be cordoned.
     """
     task = with_graphics_avoidance_decided(
         node_client.agent.view, request.task, request.policy, request.options, node_client.agent.now()

@@ -27,14 +27,13 @@ from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 async def restrict_to_fastest_run_mode(
     node_client: NodeClient, request: ReserveRequest, *, waits: bool
 ) -> ReserveRequest:
-    """Returns the request, restricted to the fastest run mode in which its model fits: GPU, offloaded or CPU.
+    """Restricts a request to the fastest way in which its model can run on the cluster.
 
-    If `waits` is true, the request only has to fit once the nodes are idle. Otherwise it must fit now, and nodes that
-    look too full are asked for their current claims before a run mode is ruled out.
+    From fastest to slowest, a model runs wholly on GPUs, partly offloaded to main memory, or on CPUs. Without the
+    restriction, one node's refusal could make the search settle for a slower way. A single claim that does not wait is
+    left unrestricted, so that it can still run more slowly after a refusal.
 
-    The run mode is fixed here because later placement attempts leave out the nodes that have refused, and so might
-    settle for a slower mode. A request for a single claim that does not wait is returned unrestricted, so that it can
-    still run in a slower mode if a node refuses it.
+    If `waits` is true, the model only has to fit once the nodes are idle. Otherwise it must fit now.
     """
     task = request.task.as_read()
     has_model = task.model is not None or (task.reading is not None and task.reading.possible_model is not None)
@@ -42,6 +41,7 @@ async def restrict_to_fastest_run_mode(
         return request
 
     def request_fits(decision: Decision, view: View) -> bool:
+        """Returns True if the nodes that placement has found (`decision`) have room for all the request's claims."""
         if request.copies == 1:
             return decision.ok or (waits and any(temporarily_full_nodes(decision, view)))
         if waits:
@@ -51,6 +51,7 @@ async def restrict_to_fastest_run_mode(
     refreshed_ids: set[str] = set()
 
     def nodes_to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
+        """Returns the suitable nodes that may only look full, and have not been asked for fresh data yet."""
         candidates = (
             temporarily_full_nodes(decision, view)
             if request.copies == 1
@@ -60,6 +61,7 @@ async def restrict_to_fastest_run_mode(
         return [node for node in nodes if node.node_id not in refreshed_ids]
 
     async def fits_after_refresh(search: ClaimSearch) -> bool:
+        """Fetches fresh data from the nodes that look full, and returns True if the request fits after all."""
         if waits:
             return False
         nodes = await search.place_task(nodes_to_refresh)

@@ -57,9 +57,10 @@ class RequestingAgent(Protocol):
         ...
 
     def vitals_time(self) -> float:
-        """Returns the current time, in seconds, of the clock whose readings this node publishes through gossip.
+        """Returns the current time in seconds on a clock that this node publishes through gossip.
 
-        Other nodes timestamp their calls to this node by this clock, because the nodes' wall clocks can differ.
+        The wall clocks of two nodes can differ. So other nodes use this clock for the timestamps in their calls to this
+        node.
         """
         ...
 

@@ -76,14 +76,16 @@ _Result = TypeVar("_Result")
 
 
 class NodeSuspected(TryAgain):
-    """Raised when a call to a node is abandoned early, because the gossip protocol suspects that the node has failed.
+    """Raised when the agent stops waiting for a node's answer, because gossip suspects that the node has failed.
 
-    A call is abandoned only if the request also fits on another node. The request to the suspected node is then
-    withdrawn in the background. If no other node grants the request, the suspected node is asked again, because it may
-    only have paused.
+    The agent does so only if another node could take the request. The request to the suspected node is withdrawn in the
+    background. If no other node grants the request, the suspected node is asked again, because it may only have paused.
 
-    Three kinds of request never abandon a call, and wait for the full timeout: requests for a group of claims, requests
-    that the option `key` ties to one node, and requests that have reached the front of a wait queue.
+    These requests always wait for the full timeout instead:
+
+    - requests for several claims at once;
+    - requests that the option `key` ties to one node;
+    - requests that have reached the front of a wait queue.
     """
 
 
@@ -91,21 +93,30 @@ class NodeClient:
     """Makes this agent's calls to the agents of the nodes: to claim resources, release them, and queue for them."""
 
     def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
+        """`run_call` makes an API call through the local agent. `start_task` runs a function in the background."""
         self.start_task: StartTask = start_task
         self.releases: ReleaseTracker = ReleaseTracker(agent, self.call_node)
+        """Tracks which claims are being released, and sends the releases to the nodes."""
         self.agent: RequestingAgent = agent
+        self._run_call = run_call
+
+        # Gossip lags behind, so these two supply fresher data for choosing nodes.
         self.refresher: ViewRefresher = ViewRefresher(self._probe_nodes)
+        """Asks nodes directly for their current claims."""
         self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The amounts that this agent has requested and has no answer for yet, by node id and resource name."""
+
+        # Overload protection: new requests are paused and calls are queued, so that leases are still renewed in time.
         self.overloaded_until: float = -math.inf
         """Until this time, all new requests wait, because this agent is late in renewing the leases of its claims."""
         self.node_overloaded_until: dict[str, float] = {}
         """By node id, the time until which new requests for that node wait, because it answers renewals too slowly."""
         self._node_call_queues: WeakValueDictionary[str, NodeCallQueue] = WeakValueDictionary()
         self._user_request_queues: WeakValueDictionary[tuple[int, str], UserRequestQueue] = WeakValueDictionary()
-        self._run_call = run_call
+
+        # A background task cancels calls early if gossip suspects that the called node has failed.
         self._watched_calls: dict[trio.CancelScope, tuple[str, float]] = {}
-        """For each running `cancel_if_suspected` block: the id of its node, and when to check that node next."""
+        """For each call that may be cancelled early: the called node's id, and when to check that it is still alive."""
         self._is_watching = False
         """True while a background task is checking whether the nodes that are being called are still alive."""
 
@@ -188,13 +199,14 @@ class NodeClient:
         If `skips_suspect` is true, the call is abandoned as soon as gossip suspects that the node has failed.
         """
         node_id = part.node.node_id
-        # Pause if the node is overloaded, so that it can catch up with its lease renewals. Two kinds of request skip
-        # this pause. A request for one specific node has already paused before it started. A request with a `ticket`
-        # (an entry in the node's wait queue) could lose the capacity that the node has just offered.
+        # 1. If the node is overloaded, pause so that it can catch up with its lease renewals. A request for one
+        # specific node skips the pause, because it has already paused before it started. So does a request from the
+        # wait queue (`ticket`), because it could lose the capacity that the node has just offered.
         may_pause = request.named_node is None and not request.ticket
         if may_pause and not await self._wait_for_node_to_catch_up(node_id):
             return "the node is overloaded, and the renewals of its claims are behind"
 
+        # 2. Build the arguments. `generation` tells one run of the node's agent from the next.
         arguments = {**self.build_resource_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
         arguments["generation"] = part.node.generation
         if hold:
@@ -210,8 +222,8 @@ class NodeClient:
             if len(claim_ids) > 1:
                 arguments["more_ids"] = list(claim_ids[1:])
 
-        # While the call runs, count its resources as in flight, so that concurrent searches take them into account.
-        # Also tell the watchdog for stalled searches, if there is one, which node is being waited for.
+        # 3. Make the call. Meanwhile, count the resources as in flight, so that concurrent searches take them into
+        # account. `caller.watch` tells the watchdog for slow nodes which node this request is waiting for.
         amounts = amounts_by_pool(with_default_memory(request, part.demand), len(claim_ids))
         caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
@@ -233,7 +245,7 @@ class NodeClient:
 
         if answer.get("granted") is not True:
             return str(answer["reason"])
-        # The answer describes the first claim, and lists any further claims under "copies".
+        # The answer describes the first claim. Any further claims are listed under the key "copies".
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(claim_ids) else "its answer has the wrong number of claims"
 
@@ -341,11 +353,10 @@ class NodeClient:
             raise
 
     async def refresh_nodes(self, nodes: Iterable[NodeRecord], since_round: int | None = None) -> RefreshResult:
-        """Asks these nodes for their current claims, to update the local view of the cluster.
+        """Asks these nodes for their current claims, because this agent's gossiped data on them may be stale.
 
-        Nodes are asked in numbered batches, called rounds. A node that was already asked in round `since_round` or
-        later is not asked again. By default, only rounds that begin after this call count. Nodes that run shoal 0.1 are
-        skipped.
+        Concurrent requests share such calls, in numbered batches. The answers of batch `since_round` and later are
+        reused. By default, only batches that begin after this call count. Nodes that run shoal 0.1 are skipped.
         """
         refreshable_nodes = [node for node in nodes if not node.is_basic]
         if since_round is None:

@@ -45,8 +45,8 @@ _NODE_BEHIND_SECONDS = 0.5
 _AGENT_BEHIND_SECONDS = 0.5
 # Seconds for which new requests are paused after a node or this agent was found to be overloaded.
 _OVERLOAD_PAUSE_SECONDS = 0.5
-# The identity under which this agent calls `renew_many`. The admin level gives users no extra rights, because the node
-# checks each renewal in the call against the access level of the user that the renewal is for.
+# The identity under which this agent sends a batch of lease renewals for several users. The admin level gives those
+# users no extra rights: the node checks each renewal against its own user's access level.
 _AGENT_CALLER = Caller(-1, frozenset(), Level.ADMIN)
 
 
@@ -61,7 +61,7 @@ class ScheduledLease:
     """Called with the answer or error of each renewal, and the time at which that renewal was sent."""
     expires_at: float = math.inf
     sent_at: float = -math.inf
-    """The time at which the agent sent the renewal request that last updated `expires_at`, the lease's expiry time."""
+    """The time at which the agent sent the latest successful request to grant or renew the lease."""
     is_signalled: bool = False
     """True if the node has signalled that the claim has changed, so that the lease must be renewed at once."""
     earliest_at: float = math.inf
@@ -79,7 +79,7 @@ class ScheduledLease:
 
     @property
     def deadline(self) -> float:
-        """The time that gives this lease's next renewal its priority. Queued calls start earliest deadline first."""
+        """The time by which this lease's next renewal is needed. Renewals are sent earliest deadline first."""
         if self.is_signalled:
             return -math.inf
         return self.due_at if self.awaits_first_renewal else self.expires_at
@@ -155,7 +155,8 @@ class NodeRenewals:
                 await self._queued_call.wait()
                 self._queued_call = None
                 if due_leases := self._due_leases():
-                    # Pass the slot on to the task that makes the call. That task frees the slot.
+                    # The call now counts towards the limit on concurrent calls. Hand `call_slot` to the task that makes
+                    # the call, which closes it when the call has ended.
                     self._start_renewal_call(due_leases, call_slot.pop_all())
         self._is_running = False
 
@@ -209,7 +210,8 @@ class NodeRenewals:
             except Exception as error:  # noqa: BLE001 - a failed call must not end the agent
                 outcomes += [_as_shoal_error(error)] * (len(leases) - len(outcomes))
                 if isinstance(error, TryAgain):
-                    # Keep the slot a little longer, to limit the rate of retries to a node that is down.
+                    # The node may be down. Sleep while this call still counts towards the limit on concurrent calls,
+                    # which slows down the retries.
                     await trio.sleep_until(sent_at + _MIN_FAILED_CALL_SECONDS)
         self._calls_in_progress -= 1
         for lease, outcome in zip(leases, outcomes, strict=True):
@@ -246,9 +248,9 @@ class NodeRenewals:
 def _can_renew_in_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE_WITH_BATCHES):
         return False
-    # `gpu_owners` are other nodes that manage this node's GPUs. This node may have forwarded a new claim to one of
-    # them. The node forwards `renew` too, and the answer says which node has the claim, but it does not forward
-    # `renew_many`. So the first renewal of such a claim must be a separate `renew` call.
+    # A node's GPUs may be managed by other nodes (`gpu_owners`), and a new claim may then be held on one of those. Only
+    # a single `renew` call is forwarded there; a batch is not. So send the first renewal alone. Its answer says which
+    # node holds the claim.
     return not (lease.awaits_first_renewal and node.gpu_owners)
 
 

@@ -42,7 +42,7 @@ class RefreshResult(NamedTuple):
 
 
 @attrs.define
-class _RefreshRound:
+class _NodeQueryBatch:
     """A round: a batch of nodes that are all asked for their current claims at the time `at`.
 
     `number` counts the rounds that began before this one. It is None until this round begins.
@@ -63,7 +63,7 @@ class ViewRefresher:
 
     def __init__(self, probe_nodes: Callable[[Sequence[NodeRecord]], Awaitable[RefreshResult]]) -> None:
         self._probe_nodes = probe_nodes
-        self._rounds: deque[_RefreshRound] = deque(maxlen=_MAX_ROUNDS)
+        self._rounds: deque[_NodeQueryBatch] = deque(maxlen=_MAX_ROUNDS)
         self._next_round_at = 0.0
         """The earliest time at which the rate limit allows the next batch of nodes to be asked."""
         self.rounds_begun: int = 0
@@ -80,7 +80,7 @@ class ViewRefresher:
         not in `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
         """
         uncovered = {node.node_id: node for node in nodes}
-        rounds: list[_RefreshRound] = []
+        rounds: list[_NodeQueryBatch] = []
         now = trio.current_time()
 
         # Join the existing rounds that cover some of the nodes. A round without a number has not begun yet.
@@ -92,19 +92,19 @@ class ViewRefresher:
 
         # Schedule a new round for the remaining nodes, at the earliest time that the rate limit allows.
         if uncovered and self._next_round_at <= now + _MAX_RATE_LIMIT_DELAY_SECONDS:
-            new_round = _RefreshRound(uncovered, at=max(now, self._next_round_at))
+            new_round = _NodeQueryBatch(uncovered, at=max(now, self._next_round_at))
             rounds.append(new_round)
             self._rounds.append(new_round)
             self._next_round_at = new_round.at + len(uncovered) / MAX_NODES_PER_SECOND
 
-        results = [await self._run_or_join_round(shared_round) for shared_round in rounds]
+        results = [await self._query_nodes_or_share_result(shared_round) for shared_round in rounds]
         return RefreshResult(
             answered=frozenset(node_id for result in results for node_id in result.answered),
             silent=frozenset(node_id for result in results for node_id in result.silent),
             was_stale=any(result.was_stale for result in results),
         )
 
-    async def _run_or_join_round(self, shared_round: _RefreshRound) -> RefreshResult:
+    async def _query_nodes_or_share_result(self, shared_round: _NodeQueryBatch) -> RefreshResult:
         """Returns the result of a round, a batch of calls to nodes that several requests may share.
 
         The first request that needs the result makes the calls. If that request is cancelled, the next request makes

@@ -57,10 +57,10 @@ class ReserveRequest:
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
     """For each fallback (an alternative requirement), whether to avoid integrated graphics. Keyed by its position."""
     exceeded_max_times: frozenset[int] = frozenset()
-    """The nodes' `max_time` settings that are too short for the time limit of this request.
+    """The maximum run times (the nodes' `max_time` settings) that this request's time limit exceeds.
 
-    If two requests have different time limits but the same set here, the same nodes accept both, so the two can share
-    an entry in the nodes' wait queues.
+    Two requests with the same set are accepted by the same nodes, even if their time limits differ. So those requests
+    can share an entry in the nodes' wait queues.
     """
     ticket: str = ""
     """The id of the request's entry in the nodes' wait queues, or "" if the request is not queued.
@@ -71,9 +71,9 @@ class ReserveRequest:
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
     """By node id, an update for the request's entry in that node's wait queue. It is sent along with the claim."""
     since_round: int | None = None
-    """The number of batches of queries for the nodes' current claims that had begun when the request arrived.
+    """The request may reuse data that other requests have fetched from nodes, but only data from after its arrival.
 
-    The request may reuse the answers of all batches that began after its arrival.
+    Such data is fetched in numbered batches. This is the number of the first batch that began after the arrival.
     """
 
     @property
@@ -114,11 +114,14 @@ class ReserveRequest:
         return attrs.evolve(self, task=task, options=attrs.evolve(self.options, fallbacks=()))
 
     def is_named_node_outdated(self, view: View) -> bool:
-        """Returns True if the node name that the caller gave now refers to a different node than at first.
+        """Returns True if the request names a node, and must be rebuilt because that node has changed.
 
-        That happens when the node is reinstalled, or when another node takes over its GPUs. The result is also True if
-        the node has since been dedicated to certain work with the `only_for` setting. A dedicated node accepts only
-        requests that mention the setting's value, so this request must be rebuilt.
+        There are three such changes:
+
+        - The node was reinstalled, so its name refers to a new node id.
+        - Another node has taken over the management of its GPUs.
+        - The node was dedicated to certain work (the setting `only_for`), and now accepts only requests that name that
+          work.
         """
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False

@@ -30,8 +30,8 @@ from .search import ClaimSearch
 # Seconds between two checks for unanswered claims. A claim's waiting time is measured by counting these checks, not by
 # the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
-# A search gives up on a node after a certain number of periodic checks have found its claim request unanswered. That
-# number starts at `_INITIAL_POLL_LIMIT`, and grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
+# A periodic check looks for claim requests that a node has not answered. After `_INITIAL_POLL_LIMIT` such checks, the
+# search gives up on that node. The limit grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
 _INITIAL_POLL_LIMIT = 4
 _MAX_POLL_LIMIT = 16
 # After a request has given up on this many slow nodes, it stops trying nodes one by one and joins the wait queue, which
@@ -63,8 +63,7 @@ class StalledSearchWatchdog:
         self._request_count = 0
         """The number of identical requests that are currently searching for a node, or waiting to search.
 
-        If there is only one request, a slow node delays no other request. The single request may then still try the
-        nodes that have been slow for earlier requests.
+        Known slow nodes are avoided only if this exceeds 1, because a request that is alone delays nobody else.
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False

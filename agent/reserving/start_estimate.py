@@ -81,8 +81,8 @@ class StartEstimate(NamedTuple):
     def starts_within_s(self) -> float | None:
         """The maximum number of seconds until the request starts, or None if no maximum is known.
 
-        No maximum is known while other requests are ahead in the queue, because it is unknown how many tasks they will
-        run before this request is served.
+        The value is None while other requests are ahead in the queue, because their callers may run any number of tasks
+        first.
         """
         return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 

@@ -77,7 +77,8 @@ class WaiterList:
         self._tasks += waiter.tasks
         if self._cached_shortest_limit is not None:
             self._cached_shortest_limit = min(self._cached_shortest_limit, waiter.limit)
-        # Drop the placeholder if the new request looks like the request for which the placeholder was keeping a place.
+        # A placeholder keeps the queue position of a caller that is about to request its next task. Drop the
+        # placeholder if the new request appears to be that next task.
         if waiter.tasks > 1 or (self._placeholder is not None and self._placeholder.tasks == 1):
             self.expire_placeholder(math.inf)
 

@@ -49,7 +49,7 @@ def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
 
     Each merged row is that of the oldest request, with `count` set to the sum over the merged rows.
     """
-    return _merge_rows(rows, _row_merge_key, lambda first, row: {"count": first["count"] + row["count"]})
+    return _merge_rows(rows, _listing_row_group_by_key, lambda first, row: {"count": first["count"] + row["count"]})
 
 
 def join_waiters_with_queue_entries(
@@ -94,17 +94,18 @@ def _sort_by_longest_wait(rows: Iterable[Answer]) -> list[Answer]:
 
 
 def _wait_group_key(row: Answer) -> object:
-    """Returns a key that is equal for the listing rows of requests that share an entry in the nodes' wait queues.
+    """Returns a key that identifies the wait queue entry of the request in `row`.
 
-    Agents older than version 0.3 queue each request separately, so each of their requests gets a key of its own.
+    Identical requests share an entry, and so have the same key. Agents older than shoal 0.3 queue each request
+    separately, so each of their requests has its own key.
     """
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
-def _row_merge_key(row: Answer) -> object:
-    """Returns a key that is equal for listing rows that should be merged.
+def _listing_row_group_by_key(row: Answer) -> object:
+    """Returns a key by which a listing of waiting requests is grouped: requests with equal keys are shown as one row.
 
-    Requests of different jobs get different keys, except that all tasks of one job array get the same key.
+    Each job gets its own row. A job array counts as one job.
     """
     return row["user"], row["holder_name"], row["demand"], row["copies"], _job_array_id(row["job"] or "")
 
