@@ -88,11 +88,9 @@ class BackfillReservation:
     def review_reserved_nodes(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
         """Moves the waiting requests' reservation to the nodes on which they can start soonest.
 
-        A move takes two calls. The first call asks the new nodes to reserve resources too, as a trial. A later call,
-        after those nodes have answered, keeps either the old or the new nodes.
-
-        `forecasts` holds each node's predicted start times by node id, best node first. A "layout" maps node ids to the
-        number of claims reserved there.
+        A move takes two calls: one begins it, and a later one finishes it after the new nodes have answered.
+        `forecasts` holds each node's predicted start times by node id, best node first. `self.layout` holds the
+        reserved nodes, and `self.trial_layout` the nodes to which a move has begun.
         """
         current_start = _forecast_start_on_all_nodes(self.layout, forecasts)
         if current_start is None or not self._do_reserved_nodes_meet_placement_rules(forecasts):
@@ -101,18 +99,27 @@ class BackfillReservation:
             self.layout = self._choose_nodes_with_earliest_start(forecasts, now)
             self.trial_layout = {}
         elif not self.trial_layout:
-            # If other nodes promise a much earlier start, ask those nodes to reserve resources too.
-            best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
-            best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
-            self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
+            self._begin_move_if_other_nodes_start_sooner(forecasts, current_start, now)
         elif self._have_new_nodes_confirmed_reservation(forecasts):
-            # Both the old and the new nodes have reserved resources. Keep the new nodes only if they still promise a
-            # much earlier start.
-            trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
-            if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
-                self.layout = self.trial_layout
-                self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
-            self.trial_layout = {}
+            self._keep_old_or_new_reserved_nodes(forecasts, current_start, now)
+
+    def _begin_move_if_other_nodes_start_sooner(
+        self, forecasts: Mapping[str, NodeForecast], current_start: ForecastStart, now: float
+    ) -> None:
+        """If other nodes promise a much earlier start than the reserved nodes, has them reserve resources too."""
+        best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
+        best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
+        self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
+
+    def _keep_old_or_new_reserved_nodes(
+        self, forecasts: Mapping[str, NodeForecast], current_start: ForecastStart, now: float
+    ) -> None:
+        """Moves the reservation to the new nodes if they still promise a much earlier start, or else drops them."""
+        trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
+        if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
+            self.layout = self.trial_layout
+            self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
+        self.trial_layout = {}
 
     def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, NodeForecast]) -> bool:
         """Returns True if all the nodes to which the reservation may move have confirmed that they reserve resources.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from ...placement.nodes.node_record import NodeRecord, NodeState
@@ -130,44 +131,53 @@ async def find_claims(
 ) -> MatchingClaims:
     """Asks `nodes` for the claims and waiting requests that `wanted_id` refers to.
 
-    `wanted_id` may be the id of one claim, or the id of a group of claims that were requested together. If neither
-    matches, `wanted_id` is tried as a prefix. If several users chose the same id, the caller's own claim is preferred,
-    and otherwise a claim on this node.
+    `wanted_id` may be the id of one claim, the id of a group of claims that were requested together, or an abbreviation
+    of either.
 
     Raises:
-        Refused: the id matches claims of several groups or nodes.
-        TryAgain: nothing was found, and a node that may have claims did not answer.
+        Refused: the id is ambiguous.
+        TryAgain: nothing was found, but a node that may have claims did not answer.
     """
     replies = await call_nodes(node_client, nodes, "claims", caller, claim_id=wanted_id)
     claims = [claim for answer in replies.answers for claim in answer["claims"]]
     waiters = [waiter for answer in replies.answers for waiter in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in replies.answers)
 
-    # If a claim with this id has ended, a program that passes the id probably means the ended claim. Ignore other
-    # users' claims on other nodes in that case.
-    ignores_remote_other_users = has_ended and match_mode is IdMatchMode.OF_PROGRAM
+    # Match the whole id first, and then try it as an abbreviation. But if a claim with exactly this id has ended, the
+    # caller probably means that claim. Do not return a claim with a longer id then, and do not give a program another
+    # user's claim on another node.
     entries = claims + waiters
+    ignores_remote_other_users = has_ended and match_mode is IdMatchMode.OF_PROGRAM
     matches = _select_best_id_matches(
         node_client.agent, caller, entries, wanted_id, ignores_remote_other_users=ignores_remote_other_users
     )
     if not matches and not has_ended:
-        # Try the id as a prefix. Skip this if a claim with exactly this id has ended, because the caller then means the
-        # ended claim, and not a claim with a longer id.
         matches = [entry for entry in entries if _claim_id_matches_prefix(entry, wanted_id, match_mode)]
+    matching_claims = [match for match in matches if match in claims]
+    _raise_if_id_is_ambiguous(wanted_id, matches, matching_claims)
 
-    granted = [match for match in matches if match in claims]
+    unanswered_names = _unanswered_nodes_that_may_have_claims(nodes, replies)
+    if unanswered_names and not matches and not has_ended:
+        raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(unanswered_names)} did not answer")
+    matching_waiters = [match for match in matches if match not in matching_claims]
+    return MatchingClaims(matching_claims, matching_waiters, has_ended, unanswered_names)
+
+
+def _raise_if_id_is_ambiguous(wanted_id: str, matches: list[Answer], matching_claims: list[Answer]) -> None:
+    """Raises Refused if the matches stem from different requests, or if two matching claims have the same id."""
     spans_several_requests = len(set(map(_originating_request_key, matches))) > 1
-    if spans_several_requests or len({claim["claim_id"] for claim in granted}) < len(granted):
+    if spans_several_requests or len({claim["claim_id"] for claim in matching_claims}) < len(matching_claims):
         listed = ", ".join(f"{match['claim_id']} on {match['name']}" for match in matches[:4])
         raise Refused(f"{wanted_id!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
 
-    # Find the nodes that did not answer but might have the claim. That includes a node that died or left while it had
-    # claims, because the node may only be restarting and still have the claims on disk.
+
+def _unanswered_nodes_that_may_have_claims(nodes: list[NodeRecord], replies: NodeAnswers) -> list[str]:
+    """Returns the names of the nodes that did not answer, but may have claims.
+
+    A node that died or left while it had claims is included. It may only be restarting, with the claims still on disk.
+    """
     possible_ids = {node.node_id for node in nodes if node.state.is_living or _gossip_shows_claims_or_waiters(node)}
-    silent_names = [failure["name"] for failure in replies.unanswered if failure["node_id"] in possible_ids]
-    if silent_names and not matches and not has_ended:
-        raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(silent_names)} did not answer")
-    return MatchingClaims(granted, [match for match in matches if match not in granted], has_ended, silent_names)
+    return [failure["name"] for failure in replies.unanswered if failure["node_id"] in possible_ids]
 
 
 class _IdMatchSortKey(NamedTuple):
@@ -184,38 +194,39 @@ def _select_best_id_matches(
 ) -> list[Answer]:
     """Returns the claims and waiting requests among `entries` that the caller most likely means by `wanted_id`.
 
-    Only the whole id of a claim or of a group of claims matches. If `ignores_remote_other_users` is true, other users'
-    entries match only if they are on this node.
+    Users choose ids freely, so unrelated claims can have the same id. The caller's own claims are preferred, and then
+    claims on this node. Claims that were requested together have ids such as `train.0` and `train.1`, and the id
+    `train` matches them all.
     """
-    local_node_id = agent.node_id
-
-    def rank(entry: Answer) -> _IdMatchSortKey:
-        # The field `holder` is the id of the agent through which the claim was requested.
-        is_own = (entry["holder"], entry["uid"]) == (local_node_id, caller.uid)
-        is_of_same_user = is_own or is_same_user(agent, caller, entry.get("user", ""))
-        return _IdMatchSortKey(
-            is_from_other_agent_or_uid=not is_own,
-            is_of_other_user=not is_of_same_user,
-            matches_only_group_id=entry["claim_id"] != wanted_id,
-            is_of_other_user_on_other_node=not is_of_same_user and entry["node_id"] != local_node_id,
-        )
-
+    sort_key = partial(_compute_id_match_sort_key, agent, caller, wanted_id)
     matches = [entry for entry in entries if wanted_id in (entry["claim_id"], _claim_id_without_index(entry))]
     if ignores_remote_other_users:
-        matches = [entry for entry in matches if not rank(entry).is_of_other_user_on_other_node]
+        matches = [entry for entry in matches if not sort_key(entry).is_of_other_user_on_other_node]
     if not matches:
         return []
 
-    # Keep the best-ranked matches. If the id is that of a group of claims, keep the whole group.
-    best_rank = min(map(rank, matches))
-    best = next(entry for entry in matches if rank(entry) == best_rank)
+    best = min(matches, key=sort_key)
     is_group_id = best["claim_id"] != wanted_id
-    return [
-        entry
-        for entry in matches
-        if rank(entry) == best_rank
-        or (is_group_id and _originating_request_key(entry) == _originating_request_key(best))
-    ]
+
+    def is_in_same_group_as_best(entry: Answer) -> bool:
+        return is_group_id and _originating_request_key(entry) == _originating_request_key(best)
+
+    return [entry for entry in matches if sort_key(entry) == sort_key(best) or is_in_same_group_as_best(entry)]
+
+
+def _compute_id_match_sort_key(
+    agent: RequestingAgent, caller: Caller, wanted_id: str, entry: Answer
+) -> _IdMatchSortKey:
+    """Returns a sort key that is smallest for the claim that the caller most likely means by `wanted_id`."""
+    # The field `holder` is the id of the agent through which the claim was requested.
+    is_own = (entry["holder"], entry["uid"]) == (agent.node_id, caller.uid)
+    is_of_same_user = is_own or is_same_user(agent, caller, entry.get("user", ""))
+    return _IdMatchSortKey(
+        is_from_other_agent_or_uid=not is_own,
+        is_of_other_user=not is_of_same_user,
+        matches_only_group_id=entry["claim_id"] != wanted_id,
+        is_of_other_user_on_other_node=not is_of_same_user and entry["node_id"] != agent.node_id,
+    )
 
 
 async def fetch_group_claims(node_client: NodeClient, claim: Answer, caller: Caller) -> list[Answer]:

@@ -19,10 +19,12 @@ import trio
 from ...placement.explain.feasibility import Verdict, overall_verdict
 from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.index.gpu_owners import is_gpu_handover_pending
+from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.select import Decision
 from ..cluster.view_uncertainty import STARTING_SECONDS
 from ..errors import ShoalError, TryAgain
 from ..node.claims.ledger import STOPPING_HINT
+from ..protocol.frames import Answer
 from ..protocol.id_conflicts import OTHER_CLAIM
 from .burst import SearchBurst
 from .cancelled_workers import CancelledWorkers, NeededCapacity
@@ -288,17 +290,14 @@ class ClaimCoordinator:
         burst = self._bursts.get(request.wait_group_key)
         if burst is None:
             burst = self._bursts[request.wait_group_key] = SearchBurst(self.node_client, self.waitlist)
-        # A request with no identical request ahead of it always completes its search, however short its allowed wait.
-        deadline = math.inf
-        if burst.size or self.waitlist.has_identical_waiter(request):
-            # Identical requests are ahead of this one. Three kinds of request then go straight to the wait queue,
-            # instead of searching in parallel with the others:
-            # - A request that has waited before, because only the wait queue counts that time towards its position.
-            # - A request for a job array, because only the wait queue keeps a place for the array's next task.
-            # - A request for a worker, because a parallel search may release its claim to let an older request go
-            #   first, and the node would count that release as a failure of the worker.
-            if wait.waited_s or wait.tasks > 1 or "worker" in request.terms:
-                return None
+
+        is_behind_identical_requests = burst.size or self.waitlist.has_identical_waiter(request)
+        if not is_behind_identical_requests:
+            # Let the request complete its search, however short its allowed wait.
+            deadline = math.inf
+        elif _must_queue_behind_identical_requests(request, wait):
+            return None
+        else:
             # Leave enough time for one search, even if the caller asked for a shorter wait.
             gpu_driver_wait_s = max_driver_wait_seconds(self._agent.view, request.task.demand, wait.driver_seconds)
             deadline = started_at + max(wait.seconds, _MIN_SEARCH_SECONDS + gpu_driver_wait_s)
@@ -408,7 +407,7 @@ class ClaimCoordinator:
     ) -> ReserveOutcome | None:
         """Returns the existing claims to a client that has resent a request that was already granted.
 
-        A normal search would not find those claims, because they can make their nodes look full. So this method asks
+        A normal search might not find those claims, because they can make their nodes look full. So this method asks
         the nodes that granted the claims.
 
         Returns None if a normal search is needed: the claim id is new, or one of the earlier claims or nodes is gone.
@@ -419,16 +418,10 @@ class ClaimCoordinator:
         earlier_grant = self._grants[uid_and_claim_id]
         uid, _ = uid_and_claim_id
         request = search.request
-        view = self._agent.view
-        # Rebuild the earlier distribution of the claims over nodes, leaving out the nodes that are no longer known.
-        parts = tuple(
-            CopiesOnNode(node, *other_fields)
-            for node_id, other_fields in earlier_grant.parts
-            if (node := view.get(node_id)) is not None
-        )
+        parts = self._known_nodes_of_earlier_grant(earlier_grant)
 
-        # Check that the earlier claims still exist. Asking a node for a claim that has ended would create a new claim
-        # there, even if the request now excludes that node.
+        # 1. Check that the earlier claims still exist. Asking a node for a claim that has ended would create a new
+        # claim there, even if the request now excludes that node.
         existing_ids: set[str] = set()
         for part in parts:
             node = part.node
@@ -438,23 +431,37 @@ class ClaimCoordinator:
                 await self.node_client.releases.send_pending_releases(node.node_id, *earlier_grant.claim_ids)
                 answer = await self.node_client.call_node(node.node_id, "claims", {}, request.caller)
             except ShoalError as error:
-                silent_names = (node.name,) if isinstance(error, TryAgain) else ()
-                return ReserveOutcome(refusals=(NodeRefusal(node, error.message),), silent=silent_names, gave_up=True)
-            # The field `holder` is the id of the agent through which a claim was requested.
-            existing_ids |= {
-                claim["claim_id"]
-                for claim in answer["claims"]
-                if not is_claim_stopping(claim) and (claim["holder"], claim["uid"]) == (self._agent.node_id, uid)
-            }
+                return _build_refusal_for_failed_call(node, error)
+            existing_ids |= self._active_claim_ids_of_local_user(answer["claims"], uid)
         if not existing_ids.issuperset(earlier_grant.claim_ids):
             del self._grants[uid_and_claim_id]
             return None
 
+        # 2. Refuse to reuse the id of an existing claim for different resources.
         if request.amounts != earlier_grant.amounts:
-            # Refuse to reuse the id of an existing claim for different resources.
             return ReserveOutcome(refusals=(NodeRefusal(parts[0].node, OTHER_CLAIM),))
+
+        # 3. Request the same ids from the same nodes, which answer with the existing claims.
         claims = await search.acquire_claims(parts, is_repeat=True)
         return ReserveOutcome(claims, parts) if claims else search.refusal_outcome()
+
+    def _known_nodes_of_earlier_grant(self, grant: _GrantRecord) -> tuple[CopiesOnNode, ...]:
+        """Returns the nodes that granted a request, with their numbers of claims. Unknown nodes are left out."""
+        view = self._agent.view
+        return tuple(
+            CopiesOnNode(node, *other_fields)
+            for node_id, other_fields in grant.parts
+            if (node := view.get(node_id)) is not None
+        )
+
+    def _active_claim_ids_of_local_user(self, claims: list[Answer], uid: int) -> set[str]:
+        """Returns the ids of those claims that the user has requested through this agent, and that are not ending."""
+        # The field `holder` is the id of the agent through which a claim was requested.
+        return {
+            claim["claim_id"]
+            for claim in claims
+            if not is_claim_stopping(claim) and (claim["holder"], claim["uid"]) == (self._agent.node_id, uid)
+        }
 
     async def _could_ever_fit(self, request: ReserveRequest) -> bool:
         """Returns False if waiting is pointless, because no known node can ever fit the request."""
@@ -491,6 +498,11 @@ class ClaimCoordinator:
                 await trio.sleep(_POLL_SECONDS)
 
 
+def _build_refusal_for_failed_call(node: NodeRecord, error: ShoalError) -> ReserveOutcome:
+    silent_names = (node.name,) if isinstance(error, TryAgain) else ()
+    return ReserveOutcome(refusals=(NodeRefusal(node, error.message),), silent=silent_names, gave_up=True)
+
+
 def refusal_verdict(decision: Decision) -> Verdict:
     """Classifies why a request got no claims, for example because the nodes are busy or because it can never fit.
 
@@ -500,3 +512,16 @@ def refusal_verdict(decision: Decision) -> Verdict:
     filtered = decision.filtered
     verdict = overall_verdict(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
     return Verdict.BUSY if verdict is Verdict.FITS else verdict
+
+
+def _must_queue_behind_identical_requests(request: ReserveRequest, wait: WaitOptions) -> bool:
+    """Returns True if a request that arrives after identical requests must queue, and not search in parallel.
+
+    This applies to three kinds of request:
+
+    - A request that has waited before. Only the wait queue counts that time towards its position.
+    - A request for a job array. Only the wait queue keeps a place for the array's next task.
+    - A request for a worker. A parallel search may release its claim to let an older request go first, and the node
+      would count that release as a failure of the worker.
+    """
+    return bool(wait.waited_s) or wait.tasks > 1 or "worker" in request.terms

@@ -89,35 +89,39 @@ async def is_gpu_choice_outdated(node_client: NodeClient, request: ReserveReques
 
 
 async def _should_exclude_integrated_gpus(node_client: NodeClient, request: ReserveRequest) -> bool:
-    """Returns True if a waiting request should not take integrated graphics, because discrete GPUs could serve it.
+    """Returns True if a request should wait for discrete GPUs, instead of taking integrated graphics.
 
-    GPUs that long-running workers hold do not count, because those GPUs may never become free.
+    Waiting makes sense only if enough discrete GPUs will become free. Jobs end, but workers (long-running services) may
+    keep their GPUs forever. So the request must fit on the discrete GPUs that no worker holds.
     """
-    if request.named_node or not (request.excludes_integrated_gpus or _may_get_integrated_gpu(node_client, request)):
+    if request.named_node:
         return False
-    # A request may list fallbacks, which are alternative requirements in order of preference. The request waits for
-    # only one of its requirements, so check only that requirement. Otherwise, discrete GPUs that match a less preferred
-    # requirement could make the request skip a more preferred one.
+    is_integrated_gpu_relevant = request.excludes_integrated_gpus or _may_get_integrated_gpu(node_client, request)
+    if not is_integrated_gpu_relevant:
+        return False
+
+    # 1. A request may list alternative requirements (fallbacks), but it waits for only one of them. Consider only that
+    # one, so that GPUs for a second choice cannot make the request skip its first choice.
     if request.options.fallbacks:
         awaited_decision = await ClaimSearch(node_client, request).place_each_requirement(
             partial(choose_decision_to_wait_for, shape=request.shape)
         )
         request = request.with_single_requirement(chosen_fallback(awaited_decision))
 
-    # Find how many of the request's claims each node with discrete GPUs could take if the node were idle.
-    copies = request.copies
+    # 2. Find the nodes with discrete GPUs, and how many of the request's claims each could take if it were idle.
+    claim_count = request.copies
     capacity = await ClaimSearch(node_client, _without_integrated_gpus(request)).place_task(
-        lambda decision, view: idle_capacity(decision, view, copies)
+        lambda decision, view: idle_capacity(decision, view, claim_count)
     )
 
-    # Gossip does not say which GPUs the workers hold. First assume the worst: on a node with workers, the workers hold
-    # every GPU.
+    # 3. Gossip says which nodes have workers, but not which GPUs the workers hold. To save calls, first assume that
+    # they hold every GPU of their node.
     nodes_with_workers = [part.node for part in capacity if worker_claim_ids(part.node)]
-    worker_gpus = {node.node_id: [gpu.number for gpu in resource_stock_of(node).gpus] for node in nodes_with_workers}
+    worker_gpus = {node.node_id: _all_gpu_numbers(node) for node in nodes_with_workers}
     if fits_beside_workers(capacity, worker_gpus, request.shape):
         return True
 
-    # The request does not fit in that worst case, so ask the nodes which GPUs their workers really hold.
+    # 4. The request does not fit in that worst case, so ask the nodes which GPUs their workers really hold.
     nodes_to_ask = nodes_with_workers[:NODES_PER_REFRESH_ROUND]
     answers = await run_concurrently(
         nodes_to_ask, lambda node: _gpus_held_by_workers(node_client, node, request.caller)
@@ -126,6 +130,10 @@ async def _should_exclude_integrated_gpus(node_client: NodeClient, request: Rese
         if not isinstance(gpu_numbers, ShoalError):
             worker_gpus[node.node_id] = gpu_numbers
     return fits_beside_workers(capacity, worker_gpus, request.shape)
+
+
+def _all_gpu_numbers(node: NodeRecord) -> list[int]:
+    return [gpu.number for gpu in resource_stock_of(node).gpus]
 
 
 async def _gpus_held_by_workers(node_client: NodeClient, node: NodeRecord, caller: Caller) -> list[int]:

@@ -9,6 +9,7 @@ This prevents three bad placements:
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 
 import attrs
@@ -30,8 +31,7 @@ async def restrict_to_fastest_run_mode(
     """Restricts a request to the fastest way in which its model can run on the cluster.
 
     From fastest to slowest, a model runs wholly on GPUs, partly offloaded to main memory, or on CPUs. Without the
-    restriction, one node's refusal could make the search settle for a slower way. A single claim that does not wait is
-    left unrestricted, so that it can still run more slowly after a refusal.
+    restriction, one node's refusal could make the search settle for a slower way.
 
     If `waits` is true, the model only has to fit once the nodes are idle. Otherwise it must fit now.
     """
@@ -40,48 +40,54 @@ async def restrict_to_fastest_run_mode(
     if not has_model:
         return request
 
-    def request_fits(decision: Decision, view: View) -> bool:
-        """Returns True if the nodes that placement has found (`decision`) have room for all the request's claims."""
-        if request.copies == 1:
-            return decision.ok or (waits and any(temporarily_full_nodes(decision, view)))
-        if waits:
-            return request.shape.fits_in(capacity_if_idle(decision, view, request.copies))
-        return request.shape.fits_in(capacity_now(decision, request.copies, {}))
-
+    request_fits = partial(_has_room_for_all_claims, request, waits=waits)
     refreshed_ids: set[str] = set()
-
-    def nodes_to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
-        """Returns the suitable nodes that may only look full, and have not been asked for fresh data yet."""
-        candidates = (
-            temporarily_full_nodes(decision, view)
-            if request.copies == 1
-            else capacity_if_idle(decision, view, request.copies)
-        )
-        nodes = (candidate.node for candidate in islice(candidates, NODES_PER_REFRESH_ROUND))
-        return [node for node in nodes if node.node_id not in refreshed_ids]
 
     async def fits_after_refresh(search: ClaimSearch) -> bool:
         """Fetches fresh data from the nodes that look full, and returns True if the request fits after all."""
         if waits:
             return False
-        nodes = await search.place_task(nodes_to_refresh)
+        nodes = await search.place_task(partial(_nodes_that_may_only_look_full, request, refreshed_ids))
         if not nodes:
             return False
         refreshed_ids.update(node.node_id for node in nodes)
         await node_client.refresh_nodes(nodes, request.since_round)
         return await search.place_task(request_fits)
 
-    # `fallbacks` lists alternative requirements for the node, in the caller's order of preference. That order matters
-    # more than speed. So choose the requirement first, and then the fastest run mode among the nodes that meet it.
+    # The caller may list alternative node requirements (fallbacks), and their order matters more than speed. So choose
+    # the requirement first.
     fallback = None
     if request.options.fallbacks:
         fallback = await ClaimSearch(node_client, request).place_task(lambda decision, _: chosen_fallback(decision))
+
     for speed in (Speed.GPU, Speed.OFFLOAD):
         restricted_request = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
         search = ClaimSearch(node_client, restricted_request.with_single_requirement(fallback))
         if await search.place_task(request_fits) or await fits_after_refresh(search):
+            # Leave a single claim that cannot wait unrestricted, so that it can still run slowly if a node refuses it.
             return restricted_request if waits or request.copies > 1 else request
     return request
+
+
+def _has_room_for_all_claims(request: ReserveRequest, decision: Decision, view: View, *, waits: bool) -> bool:
+    """Returns True if the request fits on the nodes in `decision`: once they are idle if it `waits`, or else now."""
+    if request.copies == 1:
+        return decision.ok or (waits and any(temporarily_full_nodes(decision, view)))
+    if waits:
+        return request.shape.fits_in(capacity_if_idle(decision, view, request.copies))
+    return request.shape.fits_in(capacity_now(decision, request.copies, {}))
+
+
+def _nodes_that_may_only_look_full(
+    request: ReserveRequest, already_asked_ids: set[str], decision: Decision, view: View
+) -> list[NodeRecord]:
+    """Returns suitable nodes to ask for fresh data, because they may have more room than gossip shows."""
+    if request.copies == 1:
+        candidates = temporarily_full_nodes(decision, view)
+    else:
+        candidates = capacity_if_idle(decision, view, request.copies)
+    nodes = (candidate.node for candidate in islice(candidates, NODES_PER_REFRESH_ROUND))
+    return [node for node in nodes if node.node_id not in already_asked_ids]
 
 
 def expected_run_mode(situation: Situation) -> Speed:

@@ -127,22 +127,26 @@ class StalledSearchWatchdog:
         """
         while self._request_count:
             await trio.sleep(_POLL_SECONDS)
-            # `watch.node_id` is set while a search waits for that node's answer. The search counts as stalled after too
-            # many polls, or at once if the node is already known to be slow.
-            awaiting_answer = [search for search in self._searches if search.watch.node_id]
-            for search in awaiting_answer:
-                watch = search.watch
-                watch.unanswered_checks += 1
-                watch.is_stalled = (
-                    watch.unanswered_checks >= self._poll_limit or watch.node_id in self._avoided_node_ids
-                )
-            stalled_searches = [search for search in awaiting_answer if search.watch.is_stalled]
+            stalled_searches = self._mark_stalled_searches()
             if stalled_searches and await self._should_abandon_nodes(stalled_searches):
                 for search in stalled_searches:
                     # Check again, because the node may have answered during the `await` above.
                     if search.watch.is_stalled:
                         self._abandon_node(search)
         self._is_polling = False
+
+    def _mark_stalled_searches(self) -> list[_WatchedSearch]:
+        """Marks the searches that have waited too long for a node's answer as stalled, and returns them.
+
+        The wait is measured by counting calls of this method. A search is marked at once if its node is already known
+        to be slow.
+        """
+        awaiting_answer = [search for search in self._searches if search.watch.node_id]
+        for search in awaiting_answer:
+            watch = search.watch
+            watch.unanswered_checks += 1
+            watch.is_stalled = watch.unanswered_checks >= self._poll_limit or watch.node_id in self._avoided_node_ids
+        return [search for search in awaiting_answer if search.watch.is_stalled]
 
     async def _should_abandon_nodes(self, stalled_searches: list[_WatchedSearch]) -> bool:
         """Returns True if the stalled searches should stop waiting for their slow nodes.

@@ -36,46 +36,36 @@ class StartEstimate(NamedTuple):
     def from_tickets(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> StartEstimate | None:
         """Returns the estimated start of the oldest request in a set of identical waiting requests.
 
-        `tickets` are the requests' entries in the nodes' wait queues. `layout` maps each node id to the number of
-        claims for which that node holds capacity back. Returns None if the nodes' answers allow no estimate.
+        `tickets` are the requests' entries in the nodes' wait queues, with each node's latest answer. `layout` gives
+        the number of claims reserved on each node, by node id. Returns None if the answers allow no estimate.
         """
         estimates_by_node = {
             ticket.node_id: cls(ahead=ticket.status.ahead, free_in=max(0.0, ticket.latest_start_time - now))
             for ticket in tickets
-            # Ignore a node that offers capacity but then refuses the claim, for example because its disk is full. The
-            # reason for that refusal is more useful to the user than an estimate.
-            if ticket.status.starts and not (ticket.is_node_older_than_0_3 or ticket.refusal_count)
+            if _has_usable_start_prediction(ticket)
         }
         evicting_status = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
         if not (layout and estimates_by_node):
-            # No start time can be estimated. A node may still be about to evict a worker to make room for this request,
-            # because the nodes' forecasts do not cover evictions. If so, report the eviction without a time.
+            # No start time is known. But a node may be about to evict a worker for this request, which predicted times
+            # do not cover. If so, report the eviction without a time.
             if evicting_status is None:
                 return None
             return cls(evicting_status.ahead, math.inf, eviction=evicting_status.reason)
 
-        if sum(layout.values()) > 1:
-            # The request is for several claims, so it can start only when every node in `layout` has room.
-            estimates = [estimates_by_node[node_id] for node_id in layout if node_id in estimates_by_node]
-            if len(estimates) != len(layout):
-                return None
-            return cls(max(estimate.ahead for estimate in estimates), max(estimate.free_in for estimate in estimates))
+        needs_several_claims = sum(layout.values()) > 1
+        if needs_several_claims:
+            return _estimate_start_on_all_reserved_nodes(estimates_by_node, layout)
 
-        # `is_swap` means that only on-demand workers block the request on a node. Among such nodes, report the node
-        # with the shortest queue.
-        swap_tickets = [ticket for ticket in tickets if ticket.status.is_swap and ticket.node_id in estimates_by_node]
-        if swap_tickets:
-            status = min(swap_tickets, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
-            return cls(status.ahead, math.inf, is_swap=True, eviction=status.reason if status.may_evict else "")
+        blocked_only_by_evictable_workers = [
+            ticket for ticket in tickets if ticket.status.is_swap and ticket.node_id in estimates_by_node
+        ]
+        if blocked_only_by_evictable_workers:
+            return _estimate_start_after_eviction(blocked_only_by_evictable_workers, layout)
 
-        # Use the best estimate among all nodes, because the request takes the first node that has free capacity. That
-        # node need not be the node that holds capacity back for the request.
-        reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
-        blocking_jobs = (
-            f"{ticket.status.behind} on {ticket.part.node.name}" for ticket in reserved_first if ticket.status.behind
-        )
+        # The request takes the first node that becomes free, whether reserved or not. So use the best estimate of all.
+        best_estimate = min(estimates_by_node.values())
         eviction = evicting_status.reason if evicting_status else ""
-        return min(estimates_by_node.values())._replace(eviction=eviction, behind=next(blocking_jobs, ""))
+        return best_estimate._replace(eviction=eviction, behind=_describe_blocking_jobs(tickets, layout))
 
     @property
     def starts_within_s(self) -> float | None:
@@ -110,3 +100,37 @@ def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:
     if estimate.behind:
         fields["behind"] = estimate.behind
     return fields
+
+
+def _has_usable_start_prediction(ticket: NodeTicket) -> bool:
+    """Returns True if a node has predicted a start time that is worth showing to the user.
+
+    A node may offer capacity and then refuse the claim, for example because its disk is full. That node's prediction is
+    ignored, because the reason for the refusal is more useful.
+    """
+    return bool(ticket.status.starts) and not (ticket.is_node_older_than_0_3 or ticket.refusal_count)
+
+
+def _estimate_start_on_all_reserved_nodes(
+    estimates_by_node: dict[str, StartEstimate], layout: Layout
+) -> StartEstimate | None:
+    """Returns the estimate for a request that needs every node in `layout`, or None if a node has no estimate."""
+    estimates = [estimates_by_node[node_id] for node_id in layout if node_id in estimates_by_node]
+    if len(estimates) != len(layout):
+        return None
+    return StartEstimate(max(estimate.ahead for estimate in estimates), max(estimate.free_in for estimate in estimates))
+
+
+def _estimate_start_after_eviction(tickets: Sequence[NodeTicket], layout: Layout) -> StartEstimate:
+    """Returns the estimate for a request that only evictable workers block. Uses the node with the shortest queue."""
+    status = min(tickets, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
+    return StartEstimate(status.ahead, math.inf, is_swap=True, eviction=status.reason if status.may_evict else "")
+
+
+def _describe_blocking_jobs(tickets: Sequence[NodeTicket], layout: Layout) -> str:
+    """Returns text that names the jobs that block a request on one node, preferably a reserved node. May be empty."""
+    reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
+    blocking_jobs = (
+        f"{ticket.status.behind} on {ticket.part.node.name}" for ticket in reserved_first if ticket.status.behind
+    )
+    return next(blocking_jobs, "")
