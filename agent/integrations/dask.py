@@ -51,7 +51,8 @@ class ShoalPlugin(WorkerPlugin):
     async def setup(self, worker: Any) -> None:
         """Publishes the Dask worker. Its role is set to the scheduler's id, to tell several Dask clusters apart."""
         scheduler = await worker.scheduler.identity()
-        # Publish the Dask worker's memory limit in MiB, and those of its resources whose names are valid label keys.
+        # Describe the Dask worker with labels: its memory limit in MiB, and its custom Dask resources. Skip any
+        # resource whose name is not a valid label key.
         resources = {
             key: int(amount) for key, amount in worker.state.total_resources.items() if KEY_PATTERN.fullmatch(key)
         }

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
     from ..client.hints import DemandKeywords
 
-# A Dask worker exits after this many seconds without a scheduler, so that a killed program leaves no GPU claimed.
+# A Dask worker exits after this many seconds without contact with its scheduler. Otherwise, killing the program that
+# runs the scheduler would leave the workers' GPUs claimed.
 _DEATH_TIMEOUT_SECONDS = 60
 # Seconds between checks of whether a Dask worker's job has ended.
 _JOB_POLL_SECONDS = 5.0
@@ -49,8 +50,8 @@ _log = logging.getLogger("distributed.deploy.shoal")
 class _WorkerJob(ProcessInterface):
     """One Dask worker that runs as a shoal job.
 
-    `batch` describes the job. The scheduler's address and the `options` for Dask's `Nanny` are appended to the job's
-    command.
+    `batch` describes the job to submit. The scheduler's address is appended to the job's command, and so are the
+    `options` for Dask's `Nanny`, the process that runs the worker.
     """
 
     def __init__(self, scheduler: str, *, batch: BatchJob, **options: Any) -> None:

@@ -38,7 +38,11 @@ class _NodePublisher:
         self._node: str | None = None
 
     def publish(self, cluster: str, node: Mapping[str, Any]) -> str | None:
-        """Publishes this Ray node, unless already done. Returns shoal's name for the node, or None without an agent."""
+        """Registers this Ray node with the machine's shoal agent, and returns the machine's node name in shoal.
+
+        Returns None if the machine has no agent. A repeated call does not register the node again. `cluster` is the
+        name of the Ray cluster, and `node` is this node's entry in `ray.nodes()`.
+        """
         resources = node["Resources"]
         labels = {"gpus": int(resources.get("GPU", 0)), "memory_mb": int(resources.get("memory", 0)) >> 20}
         details: dict[str, Any] = {"roles": [cluster], "slots": int(resources.get("CPU", 0)), "labels": labels}
@@ -56,7 +60,7 @@ def _ray_cluster_name() -> str:
     return _ray.get_runtime_context().get_session_name()[:64]
 
 
-def _pin_to_node_strategy(node_id: str) -> Any:
+def _make_node_affinity_strategy(node_id: str) -> Any:
     """Returns a Ray scheduling strategy that pins an actor to one Ray node."""
     return _strategies.NodeAffinitySchedulingStrategy(node_id, soft=False)
 
@@ -72,11 +76,11 @@ def join() -> list[str]:
     ray_nodes = [node for node in _ray.nodes() if node["Alive"]]
     pending_names: list[Any] = []
     for node in ray_nodes:
-        strategy = _pin_to_node_strategy(node["NodeID"])
+        strategy = _make_node_affinity_strategy(node["NodeID"])
         publisher = publisher_class.options(name=node["NodeID"], scheduling_strategy=strategy, **options).remote()
         pending_names.append(publisher.publish.remote(_ray_cluster_name(), node))
 
-    # A publisher returns None if its machine has no agent.
+    # Leave out the machines without a shoal agent, for which the result is None.
     results = zip(ray_nodes, _ray.get(pending_names), strict=True)
     name_by_ray_id = {node["NodeID"]: name for node, name in results if name is not None}
     wait_until_runtime_instances_are_listed("ray", set(name_by_ray_id))
@@ -127,10 +131,10 @@ def create_actor(  # noqa: PLR0913 - all arguments but the first are optional
             options |= {**_DETACHED_ACTOR_OPTIONS, "name": _worker_actor_name(claim)}
         runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})
         user_variables: dict[str, str] = runtime_env.get("env_vars") or {}
-        # Add a unique environment variable, so that Ray starts a fresh process. In a reused process, a task may already
-        # have initialized CUDA.
+        # Ray may reuse an idle process, in which CUDA may already be initialized with other GPUs. Add an environment
+        # variable with a unique value, which forces Ray to start a fresh process.
         runtime_env["env_vars"] = {**user_variables, "SHOAL_CLAIM": claim.claim.claim_id}
-        options |= {"runtime_env": runtime_env, "scheduling_strategy": _pin_to_node_strategy(ray_node_id)}
+        options |= {"runtime_env": runtime_env, "scheduling_strategy": _make_node_affinity_strategy(ray_node_id)}
 
         subclass = _make_claim_holding_subclass(plain_class, claim, keeps_threads="OMP_NUM_THREADS" in user_variables)
         remote_class = _ray.remote(subclass).options(**options)
@@ -158,8 +162,8 @@ def worker_of(actor: Any, *, shoal: Client | None = None) -> Worker:
 def _worker_actor_name(claim: ActorClaim) -> str:
     """Returns the Ray name for an actor that is published as a worker.
 
-    The name contains the claim's fencing token and not the claim id, because the user may have chosen that id and used
-    it before.
+    The claim's fencing token makes the name unique. The claim id would not, because a user can choose the same id
+    twice.
     """
     return f"{claim.claim.get('publish')}-{claim.claim.node_id[:8]}-{claim.claim.fence}"
 
@@ -180,13 +184,18 @@ def _serve(claim: ActorClaim) -> None:
 
 
 def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
-    """Returns a subclass of the actor class `base` whose constructor takes over the claim.
+    """Returns a subclass of the user's actor class `base` that runs on the claimed resources.
 
-    The subclass also selects the claimed GPUs before the actor's process imports `base`, because CUDA reads its
-    environment variables only once, often during an import. Ray's `runtime_env` cannot select the GPUs, because tasks
-    that the actor starts on other nodes would inherit the selection.
+    The subclass does three things in the actor's process:
+    1. While it is unpickled, it sets the environment variables that select the claimed GPUs. This must happen before
+       the user's module is imported, because CUDA reads the variables only once.
+    2. Before the user's constructor, it takes over the claim from the program that created the actor.
+    3. After that constructor, it lists the actor as a ready worker, if the actor is to be published.
+
+    `keeps_threads` preserves the user's own value of OMP_NUM_THREADS.
     """
-    # Refer to `_serve` only for a published worker, because a node with shoal 0.3 could not unpickle that function.
+    # Ray pickles the constructor below together with every function that it uses. A node with shoal 0.3 lacks `_serve`,
+    # so use that function only if the actor is to be published.
     serve = _serve if "publish" in claim.claim else None
 
     def construct(self: object, *args: Any, **kwargs: Any) -> None:
@@ -195,7 +204,9 @@ def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads:
         if serve is not None:
             serve(claim)
 
-    # Ray unpickles the bases of a class in order. Unpickling this first base selects the GPUs, before `base` is loaded.
+    # Ray unpickles the bases of a class in order. So put a dummy base class first, with an attribute that selects the
+    # GPUs when it is unpickled. Ray's own `runtime_env` cannot select the GPUs, because tasks that the actor starts on
+    # other nodes would inherit the selection.
     select_gpus = _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))
     first_base = type("Selecting", (), {"_shoal": select_gpus})
     return type(base.__name__, (first_base, base), {"__init__": construct, "__module__": base.__module__})

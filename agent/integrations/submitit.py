@@ -48,8 +48,8 @@ _SLURM_STATE_NAMES = {
     "waiting": "PENDING", "running": "RUNNING", "done": "COMPLETED", "failed": "FAILED", "timeout": "TIMEOUT",
     "cancelled": "CANCELLED", "lost": "NODE_FAIL",
 }  # fmt: skip
-# The executor's parameters that are specific to shoal. None of these names may be a parameter of submitit's built-in
-# executors, because AutoExecutor would then pass that parameter to shoal instead of to them.
+# The executor's parameters that only shoal has. Do not add a name that a built-in executor of submitit also uses:
+# `AutoExecutor` would then pass that parameter to shoal, and no longer to the built-in executor.
 _PLACEMENT_PARAMETERS = ("require", "node", "avoid", "ttl")
 _RESOURCE_PARAMETERS = ("gpus", "gpu_memory", "resources")
 _OTHER_PARAMETERS = ("grace", "max_running")
@@ -61,7 +61,7 @@ _QUEUE_NODE_VARIABLE = "SHOAL_SUBMITIT_QUEUE"
 
 
 @functools.cache
-def _cached_queue_finder(node: str, _thread_id: int) -> QueueFinder:
+def _get_cached_job_queue_finder(node: str, _thread_id: int) -> QueueFinder:
     """Returns an object that finds and connects to the job queues on `node`.
 
     The result is cached for each thread, so that the thread's jobs share one ssh connection to a remote queue.
@@ -76,17 +76,17 @@ def _cached_queue_finder(node: str, _thread_id: int) -> QueueFinder:
 
 
 @contextlib.contextmanager
-def _open_job(job_id: str) -> Generator[Job]:
+def _open_job_handle(job_id: str) -> Generator[Job]:
     """Yields shoal's handle for a job, which uses this thread's cached connection to the job queue."""
     from ..jobs import Job
 
     job = Job(job_id)
-    job._known = _cached_queue_finder(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
+    job._known = _get_cached_job_queue_finder(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
     try:
         yield job
     except (Unreachable, KeyboardInterrupt):
         # Discard the cached connections, because this connection is lost, or was interrupted during a response.
-        _cached_queue_finder.cache_clear()
+        _get_cached_job_queue_finder.cache_clear()
         raise
 
 
@@ -116,7 +116,7 @@ class _QueueWatcher(core.InfoWatcher):
         """
         queue_node = job_id.partition("@")[2]
         try:
-            with _open_job(job_id) as job:
+            with _open_job_handle(job_id) as job:
                 if wait:
                     job.wait()
                 tasks = job.tasks()
@@ -177,7 +177,7 @@ class ShoalJob(core.Job[Any]):
             super().wait()
 
     def cancel(self, check: bool = True) -> None:  # noqa: FBT001, FBT002 - submitit's signature
-        with contextlib.suppress(*() if check else (ShoalError,)), _open_job(self.job_id) as job:
+        with contextlib.suppress(*() if check else (ShoalError,)), _open_job_handle(self.job_id) as job:
             job.cancel()
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
@@ -193,8 +193,8 @@ class ShoalJob(core.Job[Any]):
                 raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {info['Reason']}")
             if trace := self._find_traceback_of_any_rank(int(info["NTasks"] or 0)):
                 return "error", trace
-            # A Python exception exits with code 1 and writes a result file, which a file server may delay. After any
-            # other exit code, no file will come.
+            # Exit code 1 suggests a Python exception, whose result file may still be on its way through a file server.
+            # Any other exit code means a crash without a result file, so do not wait for one.
             if info["ExitCode"] != "1":
                 self._results_timeout_s = 0
         try:
@@ -202,7 +202,7 @@ class ShoalJob(core.Job[Any]):
         except utils.UncompletedJobError as error:
             if state is None:
                 raise
-            # Add what the job queue knows to submitit's message.
+            # Extend submitit's error message with the job's node, and with the reason why the job ended.
             message = f"{error}\nOn {info['NodeList'] or 'no node'}: {info['Reason'] or 'done'}"
             if not self.paths.stdout.exists():
                 message += f"; all nodes must share {self.paths.folder}"
@@ -211,8 +211,8 @@ class ShoalJob(core.Job[Any]):
     def _find_traceback_of_any_rank(self, process_count: int) -> str:
         """Returns the traceback of the first of the job's processes that recorded an error, or "" if none did.
 
-        When one process of a multi-process job fails, shoal stops the other processes, which then have no result of
-        their own.
+        When one process of a job fails, shoal stops the job's other processes. Only the failed process then has a
+        result file, so the files of all processes must be searched.
         """
         for rank in range(process_count):
             with contextlib.suppress(FileNotFoundError):
@@ -262,7 +262,7 @@ class ShoalExecutor(core.Executor):
         import shutil
 
         # Only a function that can save a checkpoint is requeued after its time limit.
-        can_checkpoint = any(_has_checkpoint(delayed.function) for delayed in delayed_submissions)
+        can_checkpoint = any(_has_checkpoint_method(delayed.function) for delayed in delayed_submissions)
         retries = self.max_num_timeout * can_checkpoint
         count = len(delayed_submissions)
 
@@ -286,8 +286,8 @@ class ShoalExecutor(core.Executor):
         shutil.rmtree(staging, ignore_errors=True)
         return jobs
 
-    def _submit_staged_functions(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
-        """Submits a job that runs the `count` pickled function calls in the folder `staging`.
+    def _submit_staged_functions(self, staging_folder: Path, count: int, retries: int) -> tuple[str, str, int]:
+        """Submits a job that runs the `count` pickled function calls in the folder `staging_folder`.
 
         Returns the job's number, the node that runs the job queue, and the number of processes for each function call.
         """
@@ -298,15 +298,15 @@ class ShoalExecutor(core.Executor):
         request = _job_options_from_parameters(parameters)
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             node = agent.show().name
-            # Pass these values in the environment, because in a command's arguments, `{}` would be replaced by the
-            # array index.
+            # Pass these values to the job as environment variables. Command arguments would not work, because shoal
+            # replaces any `{}` in an argument with the index of the array task.
             variables = {
                 "SUBMITIT_EXECUTOR": self.name(),
                 "SUBMITIT_FOLDER": str(self.folder),
                 _QUEUE_NODE_VARIABLE: node,
             }
             options = parse_job_options(
-                [self.python, "-u", "-m", __name__, staging.name],
+                [self.python, "-u", "-m", __name__, staging_folder.name],
                 name=parameters.get("name") or "submitit",
                 time=(parameters.get("timeout_min") or 0) * 60 or None,
                 grace=parameters.get("grace"),
@@ -370,7 +370,7 @@ def _escape_braces(text: str) -> str:
     return text.replace("{", "{{").replace("}", "}}")
 
 
-def _has_checkpoint(function: object) -> bool:
+def _has_checkpoint_method(function: object) -> bool:
     return hasattr(function, "checkpoint") or hasattr(function, "__submitit_checkpoint__")
 
 
@@ -416,11 +416,14 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
     def _handle_signals(self, paths: utils.JobPaths, submission: utils.DelayedSubmission) -> None:
         """Installs a SIGTERM handler that saves a checkpoint of the submitted function, and exits.
 
-        shoal sends SIGTERM at the time limit, at a cancellation, and when the node shuts down. No handler is installed
-        if the function has no checkpoint method and the job cannot be requeued. Raises UncompletedJobError if the job's
-        previous attempt declined to save a checkpoint.
+        submitit calls this method inside the job, before it runs the function. shoal sends SIGTERM at the time limit,
+        at a cancellation, and when the node shuts down.
+
+        Raises:
+            UncompletedJobError: the job was requeued, but its previous run saved no checkpoint to continue from.
         """
-        # The previous attempt leaves this marker file if it had no checkpoint to save. The job must then not run again.
+        # A run that is stopped without saving a checkpoint leaves this marker file. shoal may requeue the job anyway,
+        # so the next run must see the marker and fail.
         no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
         main_pid = os.getpid()
         if no_checkpoint_marker.exists():
@@ -432,10 +435,11 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
             # A forked child has inherited this handler, and must exit without saving.
             if os.getpid() != main_pid:
                 os._exit(128 + signal_number)
-            # Ignore the exits of children. The workers of a PyTorch DataLoader also get SIGTERM, and PyTorch's SIGCHLD
-            # handler would raise an error during the checkpoint.
+            # Ignore SIGCHLD while saving. The child processes of a PyTorch DataLoader die of the same SIGTERM, and
+            # PyTorch's SIGCHLD handler would then raise an error in the middle of the checkpoint.
             signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
-            # Only rank 0 saves. The other ranks keep running, because rank 0 may need them for its checkpoint.
+            # Only the job's first process (rank 0) saves the checkpoint. The other processes keep running, because the
+            # first may need them for that.
             if self.global_rank:
                 return
             signal.signal(signal_number, signal.SIG_IGN)
@@ -446,14 +450,15 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
                 no_checkpoint_marker.touch()
             sys.exit(128 + signal_number)
 
-        if submission._timeout_countdown > 0 or _has_checkpoint(submission.function):
+        if submission._timeout_countdown > 0 or _has_checkpoint_method(submission.function):
             signal.signal(signal.SIGTERM, save_and_exit)
 
 
-def _patch_torch_helper_to_keep_gpus() -> None:
+def _stop_submitit_overwriting_cuda_devices() -> None:
     """Patches submitit's PyTorch helper so that it leaves CUDA_VISIBLE_DEVICES alone.
 
-    The helper would select GPU 0, which is correct only if a cgroup hides the machine's other GPUs.
+    shoal has already set that variable to the claimed GPUs. The helper would overwrite it with GPU 0, which may belong
+    to another job unless a cgroup hides the machine's other GPUs.
     """
     export = helpers.TorchDistributedEnvironment.export
 
@@ -464,10 +469,10 @@ def _patch_torch_helper_to_keep_gpus() -> None:
 
 
 def _capture_hydra_task_errors() -> list[BaseException]:
-    """Patches submitit to print and collect the exception of a failed Hydra task. Returns the collecting list.
+    """Patches submitit to print the exception of a failed Hydra task. Returns a list that collects the exceptions.
 
-    A Hydra task returns its exception in a result object instead of raising it. That result must still reach Hydra's
-    sweeper, because a sweeper such as Optuna may continue after a failure.
+    Hydra catches a task's exception and returns it in a result object, so the job would seem to succeed. The patch does
+    not raise the exception, because a Hydra sweeper such as Optuna needs the result object in order to continue.
     """
     original_result = utils.DelayedSubmission.result
     errors: list[BaseException] = []
@@ -498,9 +503,9 @@ def _run_submitted_function(staging_folder_name: str) -> None:
     staging_folder = utils.JobPaths.get_first_id_independent_folder(folder) / staging_folder_name
     staged = staging_folder / (environment.array_task_id or "0")
     _move_staged_pickle(staged, environment.paths)
-    # Remove the result of an earlier attempt.
+    # If the job was requeued, remove the result file of its previous run.
     environment.paths.result_pickle.unlink(missing_ok=True)
-    _patch_torch_helper_to_keep_gpus()
+    _stop_submitit_overwriting_cuda_devices()
     errors = _capture_hydra_task_errors()
     process_job(folder)
     if errors:

@@ -45,8 +45,8 @@ _SYSTEM_CAPABILITY = "shoal.system"
 _CLASS_REQUIREMENT = "shoal.class"
 # Timeout in seconds for an actor to start and to reply to its first message.
 _START_TIMEOUT_SECONDS = 60.0
-# Maximum seconds to wait until Thespian's convention (its cluster) knows an actor system that has just joined. shoal
-# often learns of the new system by gossip before Thespian does.
+# A new actor system often becomes known to shoal before Thespian's own cluster has registered it. This is the maximum
+# number of seconds to wait for Thespian to catch up.
 _SYSTEM_DISCOVERY_SECONDS = 5.0
 
 
@@ -82,8 +82,8 @@ class _ClaimHolder(Actor):
 
     @staticmethod
     def actorSystemCapabilityCheck(capabilities: Mapping[str, Any], requirements: Mapping[str, Any]) -> bool:  # noqa: N802
-        # Do not import the user's actor class here, because this check runs in the process from which all actors are
-        # forked.
+        # Do not import the user's actor class here. This check runs in the process from which Thespian forks all
+        # actors, so they would all inherit the import.
         return capabilities.get(_SYSTEM_CAPABILITY) == requirements[_SYSTEM_CAPABILITY]
 
     def __init__(self, capabilities: Mapping[str, Any]) -> None:
@@ -91,11 +91,13 @@ class _ClaimHolder(Actor):
         self._claim: Any = None
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
-        """Takes over a claim and creates the user's actor as a child, and then follows the child's lifecycle.
+        """Handles a request to create the user's actor on a claim, and Thespian's later reports on that child actor.
 
-        The request is a tuple of the claim and the Thespian requirements. For a published worker, a third item is the
-        address to reply to. The reply is the child's address, an error, or a text that says why the child cannot run
-        here.
+        The request is `(claim, requirements)`. If the actor is to be published as a worker, a third item is the address
+        to reply to. The reply is one of:
+        - the address of the new child actor;
+        - a text that says why the child cannot run in this actor system;
+        - a ShoalError.
         """
         me: Any = self
         if isinstance(message, ChildActorExited):
@@ -108,8 +110,8 @@ class _ClaimHolder(Actor):
         self._claim, requirements, *worker_reply_to = cast("tuple[Any, ...]", message)
         try:
             self._claim.adopt(keeps_threads=True)
-            # Check first that the actor accepts this system. Otherwise Thespian would create it in another system,
-            # without a claim.
+            # Check first that the user's actor class accepts this actor system. If it did not, Thespian would create
+            # the actor in another system, where no resources are claimed for it.
             reply = self._reason_actor_cannot_run_here(requirements) or me.createActor(
                 requirements[_CLASS_REQUIREMENT], requirements
             )
@@ -120,8 +122,8 @@ class _ClaimHolder(Actor):
         if not isinstance(reply, ActorAddress):
             me.send(me.myAddress, ActorExitRequest())
         elif worker_reply_to:
-            # Thespian answers a status request as soon as the child's constructor has returned. The worker is then
-            # ready.
+            # Find out when the child is ready by sending it a status request. Thespian answers as soon as the child's
+            # constructor has returned.
             me.send(reply, Thespian_StatusReq())
 
     def _publish_child_as_ready(self, status: Any) -> None:
@@ -144,11 +146,11 @@ class _ClaimHolder(Actor):
 
 
 class _WorkerLauncher(Actor):
-    """A short-lived actor that runs on a worker's node, and creates the actor that holds the worker's claim.
+    """A short-lived actor that starts a worker in such a way that the worker outlives the program that created it.
 
-    This step lets the worker outlive the program that created it. A Thespian actor exits with its parent, which would
-    normally be that program's actor system. But an actor with a global name gets the actor system in which it was
-    requested as its parent.
+    A Thespian actor exits with its parent, which is normally the creating program's actor system. To avoid that, this
+    launcher runs on the worker's node, and creates the worker's top actor with a global name. Thespian then makes that
+    node's actor system the parent.
     """
 
     @staticmethod
@@ -172,7 +174,7 @@ def join(system: Any, socket_path: str | None = None) -> None:
     with Client(socket_path) as shoal:
         name = f"{shoal.hello()['node_id']}-{system.capabilities.get('Admin Port', 'main')}"
     system.updateCapability(_SYSTEM_CAPABILITY, name)
-    _create_actor_and_ask(
+    _create_helper_actor_and_get_reply(
         system, _SystemPublisher, {_SYSTEM_CAPABILITY: name}, (shoal.socket_path, name), global_name=f"shoal-{name}"
     )
 
@@ -205,8 +207,8 @@ def create_actor(  # noqa: PLR0913 - each has a default
     with reserved(shoal, "thespian", None, wanted, publish, labels=labels) as (claim, handle):
         all_requirements = {**(requirements or {}), _SYSTEM_CAPABILITY: handle, _CLASS_REQUIREMENT: name}
         if publish is None:
-            return _create_actor_and_ask(system, _ClaimHolder, all_requirements, (claim, all_requirements))
-        actor = _create_actor_and_ask(system, _WorkerLauncher, all_requirements, (claim, all_requirements))
+            return _create_helper_actor_and_get_reply(system, _ClaimHolder, all_requirements, (claim, all_requirements))
+        actor = _create_helper_actor_and_get_reply(system, _WorkerLauncher, all_requirements, (claim, all_requirements))
         claim.wait_until_worker_is_ready(shoal)
         return actor
 
@@ -261,15 +263,15 @@ def _create_actor_with_retries(system: Any, *arguments: object) -> Any:
     return system.createActor(*arguments)
 
 
-def _create_actor_and_ask(
+def _create_helper_actor_and_get_reply(
     system: Any, cls: type, requirements: Mapping[str, Any], message: object, global_name: str | None = None
 ) -> Any:
     """Creates one of shoal's own Thespian actors, sends it `message`, and returns the reply.
 
     If the actor reports a failure or does not reply, stops the actor and raises an error.
     """
-    # Use a private endpoint. It cannot consume replies that are meant for the user's code, and it lets a supervisor
-    # start actors from several threads.
+    # Talk to the actor through a private Thespian endpoint. The shared endpoint could receive replies that are meant
+    # for the user's code, and cannot be used from several threads at once.
     private_context = system.private()
     endpoint = private_context.__enter__()
     with contextlib.ExitStack() as stack:
