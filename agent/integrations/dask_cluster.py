@@ -163,17 +163,7 @@ class ShoalCluster(SpecCluster):
             validate_request(agent, batch)
             own_host = host_of_address(agent.call("show", {})["node"]["addr"])
 
-        # Limit each Dask worker to the CPUs and memory that its job claims.
-        nanny_options: dict[str, Any] = {
-            "nthreads": max(1, parse_thousandths(spec.request.get("cpus", 1)) // 1000),
-            "death_timeout": _DEATH_TIMEOUT_SECONDS,
-            # Bind the dashboard to loopback, because Dask's default serves plain HTTP on all interfaces.
-            "dashboard_address": "127.0.0.1:0",
-            **({"memory_limit": parse_size_mb(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
-            **(worker_options or {}),
-        }
-        # Check that the options are serializable, so that an error is raised here and not in the cluster's event loop.
-        json.dumps(nanny_options)
+        nanny_options = _build_nanny_options(spec.request, worker_options)
         worker_spec = {"cls": _WorkerJob, "options": nanny_options | {"batch": batch}}
 
         # The scheduler listens on this node's cluster address, unless the user has chosen a network interface.
@@ -187,6 +177,24 @@ class ShoalCluster(SpecCluster):
             name=name,
             asynchronous=asynchronous,
         )
+
+
+def _build_nanny_options(job_request: Mapping[str, Any], worker_options: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Returns the options for Dask's `Nanny` that limit a Dask worker to the CPUs and memory that its job claims.
+
+    The user's `worker_options` take precedence.
+    """
+    nanny_options: dict[str, Any] = {
+        "nthreads": max(1, parse_thousandths(job_request.get("cpus", 1)) // 1000),
+        "death_timeout": _DEATH_TIMEOUT_SECONDS,
+        # Bind the dashboard to loopback, because Dask's default serves plain HTTP on all interfaces.
+        "dashboard_address": "127.0.0.1:0",
+        **({"memory_limit": parse_size_mb(job_request["memory"]) << 20} if "memory" in job_request else {}),
+        **(worker_options or {}),
+    }
+    # The options are later sent as JSON. Try that now, so that an error is raised here and not in Dask's event loop.
+    json.dumps(nanny_options)
+    return nanny_options
 
 
 def _worker_tls_environment(security: Any) -> dict[str, str]:

@@ -113,18 +113,11 @@ def create_actor(  # noqa: PLR0913 - all arguments but the first are optional
     Raises:
         NotReserved: no node of this Ray cluster has the requested resources free.
     """
-    # If the class is decorated with `@ray.remote`, Ray stores the plain class and the decorator's options in these
-    # attributes.
+    # If the class is decorated with `@ray.remote`, unwrap the plain class.
     plain_class = getattr(cls, "__ray_actor_class__", cls)
-    decorator_options = getattr(cls, "_default_options", {})
-    # shoal assigns the GPUs, so Ray must not assign any.
-    forced_options = {"num_gpus": 0, "max_restarts": 0}
-    options: dict[str, Any] = {"num_cpus": 0, **decorator_options, **(actor_options or {}), **forced_options}
-    if publish is not None and (conflicting_option := next(filter(options.get, ("name", "namespace")), None)):
-        hint = "callers find a worker by its published name"
-        raise BadArgument(
-            f"with publish, shoal chooses the actor's {conflicting_option}", hint=hint, path="actor_options"
-        )
+    options = _merge_ray_actor_options(cls, actor_options)
+    if publish is not None:
+        _reject_actor_naming_options(options)
 
     with reserved(shoal, "ray", _ray_cluster_name(), wanted, publish, labels=labels) as (claim, ray_node_id):
         if publish is not None:
@@ -148,6 +141,23 @@ def create_actor(  # noqa: PLR0913 - all arguments but the first are optional
             _ray.kill(actor)
             raise
     return actor
+
+
+def _merge_ray_actor_options(cls: Any, actor_options: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Merges the options of the class's `@ray.remote` decorator, the user's `actor_options`, and shoal's own."""
+    decorator_options = getattr(cls, "_default_options", {})
+    # shoal assigns the GPUs, so Ray must not assign any. Ray must not restart the actor, because its claim would be
+    # gone.
+    forced_options = {"num_gpus": 0, "max_restarts": 0}
+    return {"num_cpus": 0, **decorator_options, **(actor_options or {}), **forced_options}
+
+
+def _reject_actor_naming_options(options: Mapping[str, Any]) -> None:
+    """Raises BadArgument if the options set the Ray name or namespace, which shoal chooses for a published actor."""
+    for option in ("name", "namespace"):
+        if options.get(option):
+            hint = "callers find a worker by its published name"
+            raise BadArgument(f"with publish, shoal chooses the actor's {option}", hint=hint, path="actor_options")
 
 
 def worker_of(actor: Any, *, shoal: Client | None = None) -> Worker:

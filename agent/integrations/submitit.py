@@ -96,6 +96,19 @@ def _array_id_of_task(job_id: str) -> str:
     return f"{number.partition('_')[0]}@{node}"
 
 
+def _convert_task_to_slurm_fields(task_id: str, task: dict[str, Any]) -> dict[str, str]:
+    """Returns the status of a job's task with Slurm's field names and state names, which submitit expects."""
+    fields = {
+        "JobID": task_id,
+        "State": _SLURM_STATE_NAMES.get(task["state"], "UNKNOWN"),
+        "NodeList": task["node"],
+        "Reason": task["reason"],
+        "NTasks": len(task["logs"]),
+        "ExitCode": task["exit_code"],
+    }
+    return {name: "" if value is None else str(value) for name, value in fields.items()}
+
+
 class _QueueWatcher(core.InfoWatcher):
     """Caches the states of all jobs of this program. An update queries the job queue once for each job array."""
 
@@ -112,7 +125,7 @@ class _QueueWatcher(core.InfoWatcher):
     def refresh_job_state(self, job_id: str, *, wait: bool = False) -> None:
         """Fetches the states of a job's tasks from the job queue, and caches them in submitit's format.
 
-        With `wait`, first waits until the job has finished.
+        A job id has the form `17@node`. With `wait`, first waits until the job has finished.
         """
         queue_node = job_id.partition("@")[2]
         try:
@@ -129,17 +142,9 @@ class _QueueWatcher(core.InfoWatcher):
             return
         for task in tasks:
             task_id = f"{task['id'].partition('@')[0]}@{queue_node}"
-            state = _SLURM_STATE_NAMES.get(task["state"], "UNKNOWN")
-            info = {
-                "JobID": task_id,
-                "State": state,
-                "NodeList": task["node"],
-                "Reason": task["reason"],
-                "NTasks": len(task["logs"]),
-                "ExitCode": task["exit_code"],
-            }
-            self._info_dict[task_id] = {name: "" if value is None else str(value) for name, value in info.items()}
-            if state not in ("PENDING", "RUNNING", "UNKNOWN"):
+            info = _convert_task_to_slurm_fields(task_id, task)
+            self._info_dict[task_id] = info
+            if info["State"] not in ("PENDING", "RUNNING", "UNKNOWN"):
                 self._finished.add(task_id)
 
     def get_state(self, job_id: str, mode: str = "standard") -> str:
@@ -181,16 +186,22 @@ class ShoalJob(core.Job[Any]):
             job.cancel()
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
-        """Returns ("success", value) or ("error", traceback). Raises UncompletedJobError if there is no result.
+        """Returns the job's outcome: ("success", value) or ("error", traceback).
 
-        If shoal has stopped the job or the job has crashed, reports that at once. submitit's own method would first
-        wait 15 s for a result file.
+        submitit reads the outcome from a result file, and waits 15 s for a missing file. This override uses the job's
+        state in shoal to skip that wait when no file will come, and to say why.
+
+        Raises:
+            UncompletedJobError: the job has ended without a result.
         """
         info = self.get_info("cache")
         state = info.get("State")
-        if state not in (None, "COMPLETED") and not self.paths.result_pickle.exists():
+        is_known_to_shoal = state is not None
+        if is_known_to_shoal and state != "COMPLETED" and not self.paths.result_pickle.exists():
+            # A job that was cancelled, timed out or lost its node will not write a result.
             if state != "FAILED":
                 raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {info['Reason']}")
+            # In a job with several processes, another process may have recorded the error.
             if trace := self._find_traceback_of_any_rank(int(info["NTasks"] or 0)):
                 return "error", trace
             # Exit code 1 suggests a Python exception, whose result file may still be on its way through a file server.
@@ -200,13 +211,17 @@ class ShoalJob(core.Job[Any]):
         try:
             return super()._get_outcome_and_result()
         except utils.UncompletedJobError as error:
-            if state is None:
+            if not is_known_to_shoal:
                 raise
-            # Extend submitit's error message with the job's node, and with the reason why the job ended.
-            message = f"{error}\nOn {info['NodeList'] or 'no node'}: {info['Reason'] or 'done'}"
-            if not self.paths.stdout.exists():
-                message += f"; all nodes must share {self.paths.folder}"
-            raise utils.UncompletedJobError(message) from None
+            raise utils.UncompletedJobError(self._describe_missing_result(error, info)) from None
+
+    def _describe_missing_result(self, error: Exception, job_info: dict[str, str]) -> str:
+        """Returns submitit's error message, extended with the job's node and the reason why the job ended."""
+        message = f"{error}\nOn {job_info['NodeList'] or 'no node'}: {job_info['Reason'] or 'done'}"
+        # If even the job's log is missing, the job's node may not see the same folder as this machine.
+        if not self.paths.stdout.exists():
+            message += f"; all nodes must share {self.paths.folder}"
+        return message
 
     def _find_traceback_of_any_rank(self, process_count: int) -> str:
         """Returns the traceback of the first of the job's processes that recorded an error, or "" if none did.
@@ -352,17 +367,20 @@ def _job_options_from_parameters(parameters: dict[str, Any]) -> dict[str, Any]:
         if name in parameters:
             options[name] = parameters[name]
 
-    # Run several processes as a gang-scheduled job, and place them as `nodes` and `tasks_per_node` suggest.
+    # Run several processes as a gang-scheduled job: all of them start, or none.
     process_count = nodes * tasks_per_node
     if process_count > 1:
-        if nodes == 1:
-            strategy = "strict_pack"
-        elif tasks_per_node == 1:
-            strategy = "strict_spread"
-        else:
-            strategy = "pack"
-        options |= {"copies": process_count, "strategy": strategy}
+        options |= {"copies": process_count, "strategy": _choose_placement_strategy(nodes, tasks_per_node)}
     return options
+
+
+def _choose_placement_strategy(node_count: int, tasks_per_node: int) -> str:
+    """Returns the strategy for placing a job's processes that comes closest to the requested Slurm-style layout."""
+    if node_count == 1:
+        return "strict_pack"
+    if tasks_per_node == 1:
+        return "strict_spread"
+    return "pack"
 
 
 def _escape_braces(text: str) -> str:
@@ -431,27 +449,35 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
                 no_checkpoint_marker.unlink()
             raise utils.UncompletedJobError("Job not requeued: it timed out, and gave no checkpoint.")
 
-        def save_and_exit(signal_number: int, _frame: object) -> None:
-            # A forked child has inherited this handler, and must exit without saving.
+        def on_sigterm(signal_number: int, _frame: object) -> None:
+            # A forked child inherits this handler, and must exit without saving.
             if os.getpid() != main_pid:
                 os._exit(128 + signal_number)
-            # Ignore SIGCHLD while saving. The child processes of a PyTorch DataLoader die of the same SIGTERM, and
-            # PyTorch's SIGCHLD handler would then raise an error in the middle of the checkpoint.
-            signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
-            # Only the job's first process (rank 0) saves the checkpoint. The other processes keep running, because the
-            # first may need them for that.
-            if self.global_rank:
-                return
-            signal.signal(signal_number, signal.SIG_IGN)
-            requeues_left = submission._timeout_countdown
-            # submitit's `_checkpoint` returns a reason if it has saved no checkpoint.
-            refusal = job_environment._checkpoint(submission, paths.submitted_pickle, requeues_left - 1)
-            if refusal and requeues_left > 0:
-                no_checkpoint_marker.touch()
-            sys.exit(128 + signal_number)
+            self._save_checkpoint_and_exit(signal_number, paths, submission, no_checkpoint_marker)
 
-        if submission._timeout_countdown > 0 or _has_checkpoint_method(submission.function):
-            signal.signal(signal.SIGTERM, save_and_exit)
+        can_be_requeued = submission._timeout_countdown > 0
+        if can_be_requeued or _has_checkpoint_method(submission.function):
+            signal.signal(signal.SIGTERM, on_sigterm)
+
+    def _save_checkpoint_and_exit(
+        self, signal_number: int, paths: utils.JobPaths, submission: utils.DelayedSubmission, no_checkpoint_marker: Path
+    ) -> None:
+        """Saves a checkpoint of the submitted function and exits, if this is the job's first process (rank 0).
+
+        The job's other processes keep running, because the first may need them for its checkpoint.
+        """
+        # Ignore SIGCHLD while saving. The child processes of a PyTorch DataLoader die of the same SIGTERM, and
+        # PyTorch's SIGCHLD handler would then raise an error in the middle of the checkpoint.
+        signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
+        if self.global_rank:
+            return
+        signal.signal(signal_number, signal.SIG_IGN)
+        requeues_left = submission._timeout_countdown
+        reason_not_saved = job_environment._checkpoint(submission, paths.submitted_pickle, requeues_left - 1)
+        if reason_not_saved and requeues_left > 0:
+            # Leave a marker file, which tells the job's next run that there is no checkpoint to continue from.
+            no_checkpoint_marker.touch()
+        sys.exit(128 + signal_number)
 
 
 def _stop_submitit_overwriting_cuda_devices() -> None:

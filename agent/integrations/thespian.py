@@ -275,23 +275,28 @@ def _create_helper_actor_and_get_reply(
     private_context = system.private()
     endpoint = private_context.__enter__()
     with contextlib.ExitStack() as stack:
-        # Exit the context as if there were no exception, because Thespian would otherwise leave the endpoint open.
+        # Thespian leaves the endpoint open if its context exits with an exception, so never pass it one.
         stack.callback(private_context.__exit__, None, None, None)
         actor = _create_actor_with_retries(endpoint, cls, requirements, global_name)
         with contextlib.ExitStack() as stop_actor:
             stop_actor.callback(endpoint.tell, actor, ActorExitRequest())
             reply = endpoint.ask(actor, message, _START_TIMEOUT_SECONDS)
-            if reply is None:
-                raise DeadlinePassed(f"the actor did not start within {_START_TIMEOUT_SECONDS:.0f} s")
-            if isinstance(reply, PoisonMessage):
-                raise ShoalError(f"the actor failed to start: {reply.details}")  # pyright: ignore[reportUnknownMemberType]
-            # A text reply says why the user's actor cannot run on the claimed node.
-            if cls is not _SystemPublisher and isinstance(reply, str):
-                raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], reply)
-            if isinstance(reply, ShoalError):
-                raise reply
+            _raise_if_actor_failed_to_start(reply, cls, requirements)
             # On success, keep the actor running. The exception is the short-lived launcher actor, whose only job was to
             # create another actor.
             if cls is not _WorkerLauncher:
                 stop_actor.pop_all()
     return reply
+
+
+def _raise_if_actor_failed_to_start(reply: Any, cls: type, requirements: Mapping[str, Any]) -> None:
+    """Raises an error if the first reply from a new actor of class `cls` reports a failure, or is None (a timeout)."""
+    if reply is None:
+        raise DeadlinePassed(f"the actor did not start within {_START_TIMEOUT_SECONDS:.0f} s")
+    if isinstance(reply, PoisonMessage):
+        raise ShoalError(f"the actor failed to start: {reply.details}")  # pyright: ignore[reportUnknownMemberType]
+    # A text reply says why the user's actor cannot run on the claimed node.
+    if cls is not _SystemPublisher and isinstance(reply, str):
+        raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], reply)
+    if isinstance(reply, ShoalError):
+        raise reply
