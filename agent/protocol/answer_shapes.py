@@ -181,8 +181,8 @@ def _find_response_schema(args: Mapping[str, Any]) -> Check:
 def _place_response_schema(args: Mapping[str, Any]) -> Check:
     """Returns the schema of the `place` response for the given call arguments.
 
-    With `explain="always"`, the response must contain an explanation. With any other value but "never", only a failed
-    placement must.
+    The argument `explain` decides whether the response must contain an explanation. With "always" it must, and with
+    "never" it need not. With any other value, it must if the placement failed.
     """
     explain_mode = args.get("explain", "never")
     if explain_mode == "never":
@@ -323,7 +323,7 @@ NAMED_SHAPES: dict[str, Check] = {
 
 
 def response_json_schema(call: str) -> Schema:
-    """Returns the JSON Schema of the response to an API call. The schema holds whatever arguments the call had."""
+    """Returns the JSON Schema of the response to an API call. The schema is valid for any arguments of the call."""
     return _ANSWERS[call].schema if call in _ANSWERS else {"type": "object"}
 
 

@@ -6,10 +6,10 @@ _ID_DIGITS = 16
 
 
 def generate_claim_id() -> str:
-    """Returns a random claim id that `is_generated_claim_id` can tell apart from an id that a user chose.
+    """Returns a random claim id that is recognisable as random, and not as chosen by a user.
 
-    The distinction matters because only generated ids may be abbreviated to a prefix. An id that a user chose is often
-    a prefix of another id.
+    Users may abbreviate a random id to a prefix. They may not abbreviate an id that they chose, because such ids are
+    often prefixes of each other, like `run-1` and `run-12`.
     """
     while not is_generated_claim_id(claim_id := os.urandom(_ID_DIGITS // 2).hex()):
         pass

@@ -1,8 +1,11 @@
 """Declares the options (*terms*) of a claim: its arguments other than the requested resources.
 
-Each option is declared once, in `TERMS`. From that table, the agent derives which arguments each API call takes, which
-ones `reserve` forwards to the chosen node, and which ones the API reference omits. Agents and job commands also derive
-which arguments must not be sent to an older agent.
+Each option is declared once, in the table `TERMS`. The table determines:
+
+- which options each API call takes;
+- which options the call `reserve` forwards to the chosen node;
+- which options the API reference omits;
+- which options must not be sent to an older agent.
 """
 
 from __future__ import annotations
@@ -40,9 +43,9 @@ _CLAIM_CALLS = (*_HANDOVER_CALLS, "claim_held")
 class ClaimOption:
     """The declaration of one optional argument of a claim request, such as `ttl_s`.
 
-    `since` is the first release of shoal whose agents accept the argument, and `calls` names the API calls that take
-    it. An argument of the call `claim` is also a field of `ClaimRequest`. An argument of the call `ticket` describes a
-    waiting request to a node's wait queue.
+    `since` is the first release of shoal whose agents accept the argument. `calls` names the API calls that take the
+    argument. If `calls` includes "claim", the class `ClaimRequest` has a field of the same name. "ticket" is the call
+    that enters a request in a node's wait queue.
     """
 
     def __init__(  # noqa: PLR0913 - a row of the table
@@ -69,18 +72,18 @@ class ClaimOption:
         self.divides_waiters: bool = divides_waiters
         """True if this argument can affect whether a node grants the claim.
 
-        Requests that differ in such an argument must wait separately, and not as one group of identical requests.
+        Identical requests normally wait as one group. Requests that differ in this argument are put in separate groups.
         """
 
 
 @as_check({"type": "number", "minimum": 0, "maximum": _LONGEST_SECONDS})
-def _check_seconds(value: Any, path: str) -> float:
+def _validate_duration_seconds(value: Any, path: str) -> float:
     if type(value) not in (int, float) or not 0 <= value <= _LONGEST_SECONDS:
         raise ValueRefused(path, f"a number of seconds, at most {_LONGEST_SECONDS}", value)
     return float(value)
 
 
-_POSITIVE_SECONDS = _check_seconds.where(bool, "more than 0 seconds")
+_POSITIVE_SECONDS = _validate_duration_seconds.where(bool, "more than 0 seconds")
 _JOB = text(_JOB_BYTES).where(str.isprintable, "printable text")
 _FEATURES = list_of(one_of(*FEATURES), max_items=len(FEATURES))
 
@@ -94,10 +97,10 @@ TERMS = (
     ),
     ClaimOption("handover", text(ID_BYTES), "", since="0.2.0", calls=_HANDOVER_CALLS, is_secret=True),
     ClaimOption("time_s", _POSITIVE_SECONDS, None, since="0.3.0"),
-    ClaimOption("grace_s", _check_seconds, None, since="0.3.0"),
+    ClaimOption("grace_s", _validate_duration_seconds, None, since="0.3.0"),
     ClaimOption("graceful", flag, default=False, since="0.8.0"),
-    # The id of the gang-scheduled group to which the claim belongs. The group cannot be inferred from claim ids,
-    # because llama-3.0 and llama-3.1 may be unrelated claims.
+    # Claims that are granted together (gang scheduling) share this group id. It is sent explicitly because similar
+    # claim ids prove nothing: llama-3.0 and llama-3.1 may be unrelated claims.
     ClaimOption("group", text(ID_BYTES), "", since="0.8.0", calls=("claim",), is_internal=True),
     ClaimOption("job", _JOB, "", since="0.3.0", calls=(*_CLAIM_CALLS, "ticket")),
     ClaimOption("adopt_s", _POSITIVE_SECONDS, None, since="0.3.0", calls=_HANDOVER_CALLS, is_internal=True),
@@ -115,7 +118,8 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,  # A node may reserve capacity for the workers of one particular service.
     ),
-    # Makes the claim's worker an on-demand worker, which its node stops after this many seconds without a request.
+    # The node stops the worker that runs under this claim after this many seconds without a request. Such a worker is
+    # called on-demand.
     ClaimOption(
         "idle_limit_s",
         _POSITIVE_SECONDS,
@@ -125,11 +129,11 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,
     ),
-    # Lets this on-demand worker evict another on-demand worker that also has this flag, if sharing the GPU would make
-    # the model run much worse (see `placement/models/waking`).
+    # Some models run much worse if they share a GPU. If two on-demand workers both have this flag, one may then evict
+    # the other, so that they use the GPU in turns (see `placement/models/waking`).
     ClaimOption("takes_turns", flag, default=False, since="0.9.0", calls=_HANDOVER_CALLS, is_internal=True),
-    # Requests a GPU that no other on-demand worker uses. It is set for a model whose memory estimate has proven too
-    # low.
+    # Asks for a GPU that is not shared with another worker that starts on demand. This flag is set after a model has
+    # needed more memory than was estimated.
     ClaimOption("alone", flag, default=False, since="0.9.0", calls=_RESERVE_CALLS, is_internal=True),
 )
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 _THREADS_VARIABLE = "OMP_NUM_THREADS"
-# This variable repeats the OMP_NUM_THREADS that a claim has set. A nested job can thus tell that the value came from
-# the outer claim, and not from the user.
+# When shoal sets OMP_NUM_THREADS for a job, it copies the value to this variable. If that job starts another job, equal
+# values show that shoal, and not the user, chose the number of threads.
 _CLAIMED_THREADS_VARIABLE = "SHOAL_THREADS"
 # Apptainer passes a variable with this prefix into its container, also with --cleanenv or --containall.
 _APPTAINER_PREFIX = "APPTAINERENV_"
@@ -46,14 +46,17 @@ def build_claim_environment(claim: Mapping[str, Any], inherited: Mapping[str, st
 
 
 def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Returns the inherited environment without any GPU selection, or any variable set by an enclosing claim."""
+    """Returns a copy of the environment without GPU selections and other variables that an earlier claim has set.
+
+    The environment has such variables if one job starts another job.
+    """
     kept = {
         name: value for name, value in inherited.items() if name.removeprefix(_APPTAINER_PREFIX) not in NOT_INHERITED
     }
     # Drop OMP_NUM_THREADS if it is empty or was set by an enclosing claim. Keep a value that the user chose.
     if kept.get(_THREADS_VARIABLE) in ("", inherited.get(_CLAIMED_THREADS_VARIABLE)):
         kept.pop(_THREADS_VARIABLE, None)
-    # Drop OLLAMA_VULKAN if an enclosing claim has disabled Vulkan, which shows as an empty list of Vulkan devices.
+    # If this process runs in a job whose claim hides all Vulkan GPUs, drop the OLLAMA_VULKAN that came with that claim.
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":
         kept.pop("OLLAMA_VULKAN", None)
         kept.pop(f"{_APPTAINER_PREFIX}OLLAMA_VULKAN", None)
@@ -77,11 +80,13 @@ def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[st
 
 
 def _select_cuda_gpus_by_number(claim: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the variables that select the claim's NVIDIA GPUs by number, or {} if the claim has no `cuda_numbers`.
+    """Returns the variables that select the claim's NVIDIA GPUs by number, or {} if the claim lists no numbers.
 
-    Numbers are preferred because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The node that granted the claim
-    sends the numbers only if it is sure of them. The numbers are not part of the claim's `env`, because shoal 0.2.0
-    would set them without the CUDA_DEVICE_ORDER on which they depend.
+    Numbers are preferred to UUIDs, because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The node that granted
+    the claim sends the numbers only if it is sure of them.
+
+    The numbers are correct only together with CUDA_DEVICE_ORDER. A client of shoal 0.2.0 would not set that variable,
+    so the numbers travel in their own field, and not with the claim's other variables.
     """
     numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
     return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if numbers else {}

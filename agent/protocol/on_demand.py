@@ -18,16 +18,16 @@ from .worker_labels import COUNT, FAILURE, IDLE, get_int_label, get_text_label
 # Labels in which the supervisor of an on-demand service publishes the service's `Phase`, and a text with details.
 PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
-# The supervisor of an on-demand service sets this label from a worker's failure to load until a later worker loads
-# successfully. It also sets the label while no node is suitable for the worker.
+# This label says that a service which starts on demand cannot load its worker. It is set when a worker fails to load,
+# and cleared when a later worker loads. It is also set while no node is suitable for the worker.
 LOAD_FAILED = "shoal.load_failed"
 
-# An on-demand worker has this label unless the user gave `--drain-time`. While such a worker drains, proxies close its
-# idle WebSockets and event streams.
+# While a worker with this label drains, proxies close its idle WebSockets and event streams. Workers that start on
+# demand get the label by default; the option `--drain-time` turns it off.
 CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 
-# A worker has this label if it must not share its GPU with another on-demand worker. A standby supervisor learns of
-# that restriction from the label.
+# A worker has this label if it must not share its GPU with another worker that starts on demand. Publishing the
+# restriction lets a standby for the service's supervisor process learn of it.
 ALONE = "shoal.alone"
 
 # When a node stops a worker because other work needs its resources, the reason that it reports begins with this text.
@@ -37,8 +37,8 @@ EVICTED = "was evicted"
 # for a worker.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"
-# The OS-level name of the thread that publishes a proxy's reports to the agent. Proxies of older releases have no such
-# thread.
+# The OS-level name of the proxy's thread that reports incoming requests to the agent. `shoal doctor` recognises a proxy
+# of an older release by the lack of this thread.
 NOTES_THREAD = b"shoal-notes"
 
 
@@ -91,10 +91,10 @@ def read_on_demand_state(supervisors: Sequence[ListedSupervisor]) -> OnDemandSer
 
 
 def desired_worker_count(supervisor: _HasLabels, default: int = 0) -> int:
-    """Returns the number of workers that a supervisor was configured to run.
+    """Returns the number of workers that a service's supervisor process was configured to run.
 
-    For an on-demand service this is always 1, although its label `count` is 0 while it sleeps. The label is 0 so that
-    standby supervisors and agents of earlier releases do not consider a worker missing.
+    This is normally the supervisor's label `count`. For a service that starts on demand, the result is always 1. Such a
+    service publishes a count of 0 while it sleeps, so that older releases do not think that a worker is missing.
     """
     if IDLE in supervisor.labels:
         return 1

@@ -80,13 +80,15 @@ class ServiceStatus(NamedTuple):
     suspect: int = 0
     starting: int = 0
     wanted: int | None = None
-    """The desired number of workers, as set by the active supervisor, or else by a supervisor whose node was lost."""
+    """The desired number of workers. If the service's supervisors were all lost, the number that they last published.
+    """
     supervisor: str | None = None
     """The name of the node on which the service's active supervisor runs."""
     is_supervised: bool = False
-    """True if the service has or had a supervisor. False if its workers were only published or submitted as jobs."""
+    """True if a supervisor process restarts the service's workers, or once did. False if they were started otherwise.
+    """
     lost_on: Sequence[str] = ()
-    """The nodes of the service's supervisors if all those nodes are suspect, dead or have left; otherwise empty."""
+    """If every node that supervised this service is suspect, dead or has left, the names of those nodes; else empty."""
     revision: int = 0
     outdated: int | None = None
     """The number of workers that a rolling update has yet to replace, or None if no update is in progress."""
@@ -97,7 +99,7 @@ class ServiceStatus(NamedTuple):
     """The time of the last failure in Unix seconds, by the supervisor's clock."""
     avoided: Sequence[AvoidedWorker] = ()
     old_standbys: Sequence[str] = ()
-    """The nodes whose standby supervisor still has the command from before an update. This does not affect `level`."""
+    """The nodes whose standby supervisor would start an outdated command if it took over. `level` ignores them."""
     on_cpu: str | None = None
     """A message that says on which nodes the model runs on the CPU for lack of a GPU. It does not affect `level`."""
     on_one_node: str | None = None
@@ -107,9 +109,12 @@ class ServiceStatus(NamedTuple):
     phase_text: str | None = None
     """A message that says what an on-demand service is waiting for, or why its worker stopped."""
     load_fails: bool = False
-    """True if an on-demand service's last worker failed to load, or its loading worker reports a likely mistake."""
+    """True if a service that starts on demand failed to load its last worker, or its new worker seems misconfigured."""
     unhealthy: str | None = None
-    """A message that names the actors whose health check is failing. Users see it in place of the last failure."""
+    """A message that names the actors (stateful workers) that fail their health check.
+
+    Users see this message in place of the service's last failure.
+    """
     slow: str | None = None
     """A message about workers that start slowly, could have a faster GPU, or make their clients time out.
 
@@ -215,7 +220,8 @@ def service_statuses(
         service_workers, _ = by_service[worker.name, worker.user]
         service_workers.append(worker)
     for supervisor in supervisors:
-        # Skip the supervisors with a count of 0, which `--count 0` and `--update` publish for a moment.
+        # Skip a supervisor that wants no workers. Such an entry exists only for a moment, while a user runs
+        # `shoal supervise` with `--count 0` or `--update`.
         if desired_worker_count(supervisor) > 0:
             _, service_supervisors = by_service[supervisor.name, supervisor.user]
             service_supervisors.append(supervisor)
@@ -292,7 +298,8 @@ def _build_service_status(
     active = choose_active_supervisor(live_supervisors or supervisors)
     if active is None:
         was_supervised = any(REVISION in worker.labels for worker in workers)
-        # Report a worker's slow start as the service's failure, because there is no supervisor to time the start out.
+        # Normally a supervisor process reports a failure if a worker takes too long to start. This service has no
+        # supervisor, so report the slow start itself as the failure.
         return status._replace(
             is_supervised=was_supervised,
             failure=describe_why_not_ready(workers) or describe_slow_start(workers) or None,
@@ -310,18 +317,18 @@ def _build_service_status(
     )
     if not live_supervisors:
         return status._replace(lost_on=tuple(sorted({supervisor.node for supervisor in supervisors})))
-    return _add_live_supervisor_state(status, active, live_supervisors, workers)
+    return _add_rolling_update_and_on_demand_status(status, active, live_supervisors, workers)
 
 
-def _add_live_supervisor_state(
-    status: ServiceStatus, active: Worker, live_supervisors: Sequence[Worker], workers: Sequence[Worker]
+def _add_rolling_update_and_on_demand_status(
+    status: ServiceStatus, active_supervisor: Worker, live_supervisors: Sequence[Worker], workers: Sequence[Worker]
 ) -> ServiceStatus:
     """Returns a copy of `status` with the fields that only a running supervisor can provide.
 
     These are the phase of an on-demand service, the progress of a rolling update, and any warning that the workers are
     spread unevenly over the nodes.
     """
-    labels = active.labels
+    labels = active_supervisor.labels
     on_demand_state = read_on_demand_state(live_supervisors)
     if on_demand_state is not None:
         status = status._replace(
@@ -335,13 +342,13 @@ def _add_live_supervisor_state(
     rolled_back_revision = max(rolled_back, default=None)
     is_updating = rolled_back_revision is None and OUTDATED in labels
 
-    # Warn about standbys with an old command only after the update has proven stable. Until then, it may be rolled back
-    # to that command.
+    # After a rolling update, a standby supervisor may still have the old command. Warn about that only once the update
+    # has proven stable, because until then the service may be rolled back to the old command.
     if status.revision and TRIAL not in labels:
         active_revision = status.revision, get_text_label(labels, DIGEST)
         status = status._replace(old_standbys=find_outdated_standby_nodes(live_supervisors, active_revision))
     return status._replace(
-        supervisor=active.node,
+        supervisor=active_supervisor.node,
         outdated=get_int_label(labels, OUTDATED) if is_updating else None,
         given_up=rolled_back_revision,
         on_one_node=_describe_uneven_spread(workers, labels),
@@ -349,7 +356,11 @@ def _add_live_supervisor_state(
 
 
 def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
-    """Returns a message if the active supervisor reports that too many workers share a node or a rack; else None."""
+    """Returns a warning if too many of a service's workers share one node or rack, or else None.
+
+    The service's supervisor process detects the problem, and reports it in `supervisor_labels`. For a rack, it supplies
+    the whole message. For a node, it names the overfull node and a node with free capacity.
+    """
     if supervisor_message := get_text_label(supervisor_labels, LOST_SPREAD):
         return supervisor_message
     spare_node = get_text_label(supervisor_labels, SPARE_NODE)
@@ -368,9 +379,9 @@ def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mappin
 
 
 def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:
-    """Returns a message about the actors among the workers that fail their health check, or None if there are none."""
-    # Leave out servers that run as jobs, because their logs say more than this message could. Such a server has the
-    # label `EDITION`, which the process that monitors the job (its keeper) publishes together with `HEALTH`.
+    """Returns a message that names the actors (stateful workers) that fail their health check, or None if none does."""
+    # Select the unhealthy actors. A server that runs as a job can be unhealthy too, but its log says more than this
+    # message could. Such a server has the label `EDITION`, so use that label to leave it out.
     actors = [
         worker
         for worker in workers
@@ -412,17 +423,17 @@ def find_latest_failure(supervisors: Sequence[Worker]) -> tuple[str, int]:
 def describe_why_not_ready(workers: Iterable[Worker]) -> str:
     """Returns the likely reason why one of the workers does not become ready, or "" if no worker reports a reason.
 
-    A supervisor publishes this text as its last failure.
+    Users see this text as the service's last failure.
     """
-    return _describe_first_labelled_worker(workers, ADVICE)
+    return _format_first_worker_message_in_label(workers, ADVICE)
 
 
 def describe_slow_start(workers: Iterable[Worker]) -> str:
     """Returns a message about the failing health check of a worker that may still be loading, or ""."""
-    return _describe_first_labelled_worker(workers, SYMPTOM)
+    return _format_first_worker_message_in_label(workers, SYMPTOM)
 
 
-def _describe_first_labelled_worker(workers: Iterable[Worker], label: str) -> str:
+def _format_first_worker_message_in_label(workers: Iterable[Worker], label: str) -> str:
     """Returns "INSTANCE on NODE TEXT" for the first worker that has a text in the given label, or "" if none has."""
     for worker in workers:
         if text := get_text_label(worker.labels, label):

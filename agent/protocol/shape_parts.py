@@ -60,16 +60,16 @@ def _check_json_value(value: Any, path: str, depth: int = MAX_DEPTH) -> Any:
     return value
 
 
-def list_schema(shape: Check) -> Check:
-    return list_of(shape, max_items=None)
+def list_schema(item_schema: Check) -> Check:
+    return list_of(item_schema, max_items=None)
 
 
-def string_map_schema(shape: Check) -> Check:
-    return map_of(TEXT, shape, max_items=None)
+def string_map_schema(value_schema: Check) -> Check:
+    return map_of(TEXT, value_schema, max_items=None)
 
 
-def nullable(shape: Check) -> Check:
-    return switch_on_type(NOTHING, shape, type(None))
+def nullable(schema: Check) -> Check:
+    return switch_on_type(NOTHING, schema, type(None))
 
 
 def describe_schema_mismatch(error: ValueRefused) -> str:
@@ -100,7 +100,8 @@ WORD = TEXT.where(str.isprintable, "printable text")
 # Accepts a Unix time that is small enough to be converted to a calendar date.
 MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
 
-# The schema of a label's origin: its source, the uid of the user who set it, and the detected value that it overrides.
+# The schema that says where a node's label came from: its source, the uid of the user who set it, and any auto-detected
+# value that the label overrides.
 SOURCE = MapSchema({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
 PEER = MapSchema({"address": TEXT}, {"name": TEXT, "node_id": TEXT, "died_at": INT})
 NAMED = MapSchema({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})

@@ -30,25 +30,26 @@ SILENT_SECONDS = 120.0
 # By default, a worker that was once ready is due to be stopped after its health checks have been refused or failed for
 # this many seconds.
 FAILING_SECONDS = 30.0
-# A worker stops counting as ready after this many consecutive failed health checks. A single error is tolerated,
-# because it would reroute all requests that are pinned to the worker by key.
+# A worker stops counting as ready after this many consecutive failed health checks. One failure is tolerated, because
+# taking a worker out of service reroutes all requests that are pinned to it (sticky routing).
 _FAILURES_UNTIL_UNREADY = 2
 
 
 class WorkerHealth:
     """Tracks one worker's health checks, to decide whether it is ready or has been unhealthy for too long.
 
-    `limit_s` is the number of seconds for which the worker may be unresponsive or failing; it overrides both defaults.
-    The attribute `has_served` becomes True at the first successful check.
+    `limit_s` is the number of seconds for which the worker may be unresponsive or failing. Without it, each of these
+    two cases has its own default. The attribute `has_served` becomes True at the first successful check.
     """
 
     def __init__(self, limit_s: float | None = None) -> None:
         self.has_served: bool = False
         self._silent_limit_s = limit_s or SILENT_SECONDS
         self._failing_limit_s = limit_s or FAILING_SECONDS
-        # Each of the next two timestamps is infinite while it does not apply: if no health check awaits a response, or
-        # if the checks are not failing.
+        # When the oldest unanswered health check started, or infinity if no check awaits a response.
         self._oldest_open_check_at = math.inf
+
+        # When the health checks began to fail, or infinity if they are not failing.
         self._failing_since = math.inf
         self._consecutive_failures = 0
         self._failed_for_s = 0.0
@@ -63,8 +64,8 @@ class WorkerHealth:
 
     def record_check_result(self, now: float, error: str = "") -> None:
         """Records the result of a health check. `error` says why the check failed, and is "" if it passed."""
-        # Count a long wait for this result as one more failure. Otherwise a single late error would make the
-        # unresponsive worker ready again.
+        # A worker that kept this check waiting too long already counts as not ready. Count the wait as a failure of its
+        # own. Otherwise a late error would be tolerated as a first failure, and the worker would be ready again.
         if self._is_unresponsive(now):
             self._consecutive_failures += 1
         self._oldest_open_check_at = math.inf
@@ -106,8 +107,8 @@ class WorkerHealth:
     def build_health_labels(self, now: float) -> dict[str, str | bool]:
         """Returns the labels that describe the worker's health to the cluster.
 
-        The labels are published with the state `starting`, which is the state that the cluster sees whenever the worker
-        is not ready.
+        The cluster lists any worker that is not ready as `starting`. These labels distinguish a worker that has become
+        unhealthy from a worker that really is starting.
         """
         if not self.has_served:
             return {}
@@ -124,10 +125,12 @@ class WorkerHealth:
 def must_leave_stop_to_supervisor(
     unhealthy_worker: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]
 ) -> bool:
-    """Returns True if a worker that has been unhealthy for too long must be left for its supervisor to stop.
+    """Returns True if an unhealthy worker should be stopped only by the process that supervises its service.
 
-    That is the case if no other worker of the service is serving, and the service has a supervisor of shoal 0.5 or
-    later. The workers then probably fail for a common reason, and only a supervisor can stop them one at a time.
+    If no other worker of the service is serving either, the workers probably fail for a common reason. They should then
+    be stopped one at a time, which only a supervisor of shoal 0.5 or later can do. Without such a supervisor, the
+    result is False.
+
     `workers` and `supervisors` must be those with the unhealthy worker's service name.
     """
     others = [

@@ -28,10 +28,10 @@ _GGUF_PART_NAME = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf")
 # The quantisation that llama.cpp and ollama choose by default among the GGUF files of a repository.
 _DEFAULT_QUANTISATION = "Q4_K_M"
 _MAX_FILES_IN_ERROR = 12
-# A model with fewer parameters than this, and no data type in its configuration, is assumed to be old enough to have
-# 32-bit weights.
+# If a configuration states no data type, the type is guessed from the number of parameters. A model below this size is
+# assumed to be old, and thus to have 32-bit weights.
 _SMALL_MODEL_PARAMETERS = 10**9
-# The agent rejects a larger number of layers or heads, or a larger key or value length.
+# The largest number of layers or attention heads, and the largest key or value length, that the agent accepts.
 _MAX_DIMENSION = 1 << 20
 # The agent rejects a context length above this number of tokens.
 _MAX_CONTEXT = 1 << 32
@@ -57,7 +57,9 @@ def figures_of(model_path: str) -> ModelFigures:
     if is_weights_file(path.name) and not _is_gguf(folder, path.name):
         # Raise ValueError if the weights file is damaged. The return value is not needed here.
         verify_weights_file(folder, path.name)
-        return _build_figures_map(path.stem, ModelShape(), weights_mb=_bytes_to_mib_rounded_up(path.stat().st_size))
+        return _build_model_description_for_agent(
+            path.stem, ModelShape(), weights_mb=_bytes_to_mib_rounded_up(path.stat().st_size)
+        )
     return _read_gguf_figures(folder, path.name)
 
 
@@ -71,7 +73,8 @@ def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Mod
     if not quantisation and (not gguf_models or any(map(is_weights_file, folder.files))):
         return _read_folder_figures(folder, name, allow_incomplete=True)
 
-    # Choose the shortest file name that has the quantisation as a whole word, or else the repository's only model.
+    # Look for the quantisation in the file names, as in `NAME-Q4_K_M.gguf`, and prefer the shortest name. If no
+    # quantisation was requested and the repository has only one model, any name will do.
     escaped = re.escape(quantisation or _DEFAULT_QUANTISATION)
     pattern = re.compile(rf"(?<![a-z0-9]){escaped}(?![a-z0-9_])", re.IGNORECASE)
     matching = [(parent, file_name) for parent, file_name in gguf_models if pattern.search(file_name)]
@@ -174,7 +177,7 @@ def _read_gguf_figures(folder: Folder, file_name: str) -> ModelFigures:
     vocabulary_size = token_count if isinstance(token_count, int) and 0 < token_count < _MAX_CONTEXT else 0
     part_match = _GGUF_PART_NAME.fullmatch(file_name)
     model_name = part_match[1] if part_match else file_name.removesuffix(".gguf")
-    return _build_figures_map(
+    return _build_model_description_for_agent(
         model_name,
         shape_from_gguf(metadata, vocabulary_size),
         (architecture.number("block_count"), heads, mean_kv_heads, key_length, value_length),
@@ -210,7 +213,7 @@ def _read_hugging_face_figures(
             raise NoModelError(
                 f"the folder {folder.display_path()} has neither config.json nor a GGUF file, and no other weights"
             )
-        size_bytes = _measure_largest_export_bytes(folder)
+        size_bytes = _measure_largest_subfolder_weights_bytes(folder)
         if not size_bytes:
             raise NoModelError(
                 f"{folder.display_path(config_file)} gives no size of a model, and its folder has no weights"
@@ -220,7 +223,7 @@ def _read_hugging_face_figures(
     if parameters and not quantisation:
         quantisation = "F32" if parameters < _SMALL_MODEL_PARAMETERS else "BF16"
     kv_heads, key_length, value_length = config.kv_dimensions(LayerKind.FULL)
-    return _build_figures_map(
+    return _build_model_description_for_agent(
         name,
         config.shape,
         (len(config.layer_kinds), config.heads, kv_heads, key_length, value_length or config.number("kv_lora_rank")),
@@ -232,16 +235,17 @@ def _read_hugging_face_figures(
     )
 
 
-def _measure_largest_export_bytes(folder: Folder) -> int:
-    """Returns the size of the largest weights in a direct subfolder, where exports such as ONNX are kept, or 0.
+def _measure_largest_subfolder_weights_bytes(folder: Folder) -> int:
+    """Returns the size in bytes of the largest weights in any direct subfolder, or 0 if there are none.
 
-    Subfolders with their own configuration file are skipped, because they hold other models.
+    Some repositories keep converted weights in a subfolder, such as `onnx/`. A subfolder with its own configuration
+    file holds a different model, and is skipped.
     """
     exports = (child for child in folder.folders.values() if not any(map(child.files.get, _CONFIG_FILE_NAMES)))
     return max(map(measure_weights_bytes, exports), default=0)
 
 
-def _build_figures_map(
+def _build_model_description_for_agent(
     name: str, shape: ModelShape | None, attention: tuple[int, ...] = (), **figures: object
 ) -> ModelFigures:
     """Builds the map that describes a model to the agent, omitting all values that are zero or empty.

@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any, Self
 
-# The keys that a node's dict had only sometimes in shoal's first release. Old programs read them with `node.get(key)`.
+# In shoal's first release a node was a dict, in which these keys were optional. Old programs still read them with
+# `node.get(key)`.
 OPTIONAL_NODE_KEYS = frozenset(
     {"labels", "vitals", "vitals_age_ms", "here", "schedulable", "udp_broken", "error", "devices", "engines"}
 )
@@ -83,9 +84,9 @@ class RawResponseMixin(LegacyDictAccessMixin):
 
 
 class LegacyDecisionAttributesMixin(RawResponseMixin):
-    """A mixin with the attributes that a `Decision` had in the embedded agent of shoal's first release.
+    """A mixin that keeps four attributes of placement results working, for programs from shoal's first release.
 
-    The attributes exist only on a decision from an embedded agent, not on a decision that came over a socket.
+    The attributes work only if the agent runs in the caller's process. A result that came over a socket lacks them.
     """
 
     __slots__ = ()
@@ -96,7 +97,7 @@ class LegacyDecisionAttributesMixin(RawResponseMixin):
 
 
 def origin_of(value: object) -> object:
-    """Returns the raw response or placement object from which a result was built, or None if the result has none."""
+    """Returns the raw data from which a query result was built, or None if the result does not keep it."""
     return getattr(value, "_origin", None)
 
 
@@ -124,7 +125,7 @@ class Counted(int):
 def drop_none_values(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
     """Returns a copy of `fields` without the None values. If `names` are given, only those keys can be dropped.
 
-    shoal's first release omitted unknown fields from its results.
+    This reproduces the result dicts of shoal's first release, which had no key for an unknown value.
     """
     return {name: value for name, value in fields.items() if value is not None or (names and name not in names)}
 

@@ -15,10 +15,11 @@ from .picture import Picture, ViewSummaryMixin
 class Worker(NamedTuple):
     """One published instance of a service. `handle` says how to reach the worker, and `node` names its node.
 
-    `state`: ready, draining, suspect or starting. `user`: the owner of the worker's claim; without a claim, the user
-    who published the worker. `started`: when the worker was first published, in Unix milliseconds by its node's clock.
-    `draining`: True if the worker's node is being drained, whatever the `state`. `claim_id`: None if the worker has no
-    claim.
+    - `state` is ready, draining, suspect or starting.
+    - `user` is the user who has the worker's claim or, if there is no claim, the user who published the worker.
+    - `started` is when the worker was first published, in Unix milliseconds by its node's clock.
+    - `draining` is True if the worker's node is being drained, whatever the `state`.
+    - `claim_id` is None if the worker has no claim.
 
     Both `user` and `started` are None if the worker's node does not report them.
     """
@@ -55,10 +56,11 @@ class Worker(NamedTuple):
 class Workers(tuple[Worker, ...], ViewSummaryMixin):  # noqa: SLOT001 - a tuple cannot have a slot
     """The result of `workers`: a tuple of workers, in the order in which a client should try them.
 
-    `supervisors` lists the running supervisors of these workers; each has its desired number of workers in the label
-    `count`. `changes_s` is the number of seconds until this result changes by itself, because a missing node has not
-    returned; it is None if no such change is pending. `notes` lists the reports that proxies have published about these
-    services, which supervisors and nodes read.
+    - `supervisors` lists the processes that keep these workers running. A supervisor's label `count` is its desired
+      number of workers.
+    - `changes_s` is usually None. Workers on a missing node stay listed for a while, in case the node comes back.
+      `changes_s` is then the number of seconds until they are dropped.
+    - `notes` lists the reports that proxies have published about these services, for supervisors and nodes to read.
     """
 
     supervisors: tuple[Worker, ...]
