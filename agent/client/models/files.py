@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ....capabilities.engines.gguf_shape import architecture_metadata, shape_from_gguf
-from ....capabilities.engines.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
+from ....capabilities.engines.model_shape import MAX_LAYERS, MAX_SUM, ModelMetadata, ModelShape
 from .config import LayerKind, ModelConfig
 from .folder import Folder, LocalFolder
 from .gguf import FILE_TYPES, GgufHeader, read_header
@@ -70,24 +70,41 @@ def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Mod
     counted too, because the inference engine would download them.
     """
     gguf_models = list(_iter_repository_gguf_models(folder))
+    # Use a GGUF file only if a quantisation was requested, or if the repository has no other weights.
     if not quantisation and (not gguf_models or any(map(is_weights_file, folder.files))):
         return _read_folder_figures(folder, name, allow_incomplete=True)
 
-    # Look for the quantisation in the file names, as in `NAME-Q4_K_M.gguf`, and prefer the shortest name. If no
-    # quantisation was requested and the repository has only one model, any name will do.
-    escaped = re.escape(quantisation or _DEFAULT_QUANTISATION)
-    pattern = re.compile(rf"(?<![a-z0-9]){escaped}(?![a-z0-9_])", re.IGNORECASE)
-    matching = [(parent, file_name) for parent, file_name in gguf_models if pattern.search(file_name)]
-    if matching or (len(gguf_models) == 1 and not quantisation):
-        parent, file_name = min(matching or gguf_models, key=lambda model: len(model[1]))
-        figures = _read_gguf_figures(parent, file_name)
-        return figures | {"name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))}
+    chosen = _choose_gguf_model(gguf_models, quantisation)
+    if chosen is None:
+        raise _missing_quantisation_error(folder, name, quantisation, gguf_models)
+    parent, file_name = chosen
+    figures = _read_gguf_figures(parent, file_name)
+    return figures | {"name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))}
 
+
+def _choose_gguf_model(gguf_models: list[tuple[Folder, str]], quantisation: str) -> tuple[Folder, str] | None:
+    """Returns the (folder, file name) whose name has the quantisation, as in `NAME-Q4_K_M.gguf`, or None.
+
+    If several names match, the shortest wins. An empty `quantisation` means the default one, or the only model if there
+    is just one.
+    """
+    if len(gguf_models) == 1 and not quantisation:
+        return gguf_models[0]
+    escaped = re.escape(quantisation or _DEFAULT_QUANTISATION)
+    whole_word = re.compile(rf"(?<![a-z0-9]){escaped}(?![a-z0-9_])", re.IGNORECASE)
+    matching = [(parent, file_name) for parent, file_name in gguf_models if whole_word.search(file_name)]
+    return min(matching, key=lambda model: len(model[1]), default=None)
+
+
+def _missing_quantisation_error(
+    folder: Folder, name: str, quantisation: str, gguf_models: list[tuple[Folder, str]]
+) -> NoModelError:
+    """Builds the error for a repository that lacks the requested quantisation. It lists the available GGUF files."""
     available = ", ".join(file_name for _, file_name in gguf_models[:_MAX_FILES_IN_ERROR])
     if len(gguf_models) > _MAX_FILES_IN_ERROR:
         available += ", ..."
     wanted = quantisation or f"{_DEFAULT_QUANTISATION}; name another as {name}:QUANT"
-    raise NoModelError(
+    return NoModelError(
         f"{folder.display_path()} has no GGUF file of {wanted}" + (f"; it has {available}" if available else "")
     )
 
@@ -151,26 +168,9 @@ def _read_gguf_header(folder: Folder, name: str) -> GgufHeader:
 
 def _read_gguf_figures(folder: Folder, file_name: str) -> ModelFigures:
     """Returns the size and dimensions of a GGUF model, given the name of its file or of any of its parts."""
-    # Take the metadata from the first part, and add up the parameters and sizes of all parts.
-    headers = (_read_gguf_header(folder, part) for part in _iter_gguf_part_names(file_name))
-    metadata, parameters, size_bytes = next(headers)
-    for header in headers:
-        parameters += header.parameters
-        size_bytes += header.size
-    if parameters > MAX_SUM:
-        raise ValueError(
-            f"{folder.display_path(file_name)} is not a valid GGUF file: its tensors have {parameters} parameters"
-        )
-
-    # Layers can differ, so use the largest number of heads, and the mean number of KV heads (rounded up).
+    metadata, parameters, size_bytes = _read_combined_gguf_header(folder, file_name)
     architecture = architecture_metadata(metadata)
-    layer_count = min(architecture.number("block_count"), MAX_LAYERS) or 1
-    heads = max(architecture.numbers_by_layer("attention.head_count", layer_count))
-    total_kv_heads = sum(architecture.numbers_by_layer("attention.head_count_kv", layer_count, heads))
-    mean_kv_heads = -(-total_kv_heads // layer_count)
-    default_length = architecture.number("embedding_length") // heads if heads else 0
-    key_length = architecture.number("attention.key_length") or default_length
-    value_length = architecture.number("attention.value_length") or default_length
+    attention = _read_gguf_attention_dimensions(architecture)
 
     # The header parser has replaced the list of tokens with its length.
     token_count = metadata.get("tokenizer.ggml.tokens")
@@ -180,12 +180,42 @@ def _read_gguf_figures(folder: Folder, file_name: str) -> ModelFigures:
     return _build_model_description_for_agent(
         model_name,
         shape_from_gguf(metadata, vocabulary_size),
-        (architecture.number("block_count"), heads, mean_kv_heads, key_length, value_length),
+        attention,
         weights_mb=_bytes_to_mib_rounded_up(size_bytes),
         parameters=parameters,
         quantisation=FILE_TYPES.get(metadata.get("general.file_type", -1)),
         max_context=architecture.number("context_length"),
     )
+
+
+def _read_combined_gguf_header(folder: Folder, file_name: str) -> GgufHeader:
+    """Returns one header for a GGUF model that may be split into several files.
+
+    The metadata is that of the first file. The parameter count and the size are totals over all files.
+    """
+    headers = (_read_gguf_header(folder, part) for part in _iter_gguf_part_names(file_name))
+    metadata, parameters, size_bytes = next(headers)
+    for header in headers:
+        parameters += header.parameters
+        size_bytes += header.size
+    if parameters > MAX_SUM:
+        raise ValueError(
+            f"{folder.display_path(file_name)} is not a valid GGUF file: its tensors have {parameters} parameters"
+        )
+    return GgufHeader(metadata, parameters, size_bytes)
+
+
+def _read_gguf_attention_dimensions(architecture: ModelMetadata) -> tuple[int, ...]:
+    """Returns a GGUF model's numbers of layers, heads and KV heads, and its key and value lengths."""
+    # Layers can differ, so use the largest number of heads, and the mean number of KV heads (rounded up).
+    layer_count = min(architecture.number("block_count"), MAX_LAYERS) or 1
+    heads = max(architecture.numbers_by_layer("attention.head_count", layer_count))
+    total_kv_heads = sum(architecture.numbers_by_layer("attention.head_count_kv", layer_count, heads))
+    mean_kv_heads = -(-total_kv_heads // layer_count)
+    default_length = architecture.number("embedding_length") // heads if heads else 0
+    key_length = architecture.number("attention.key_length") or default_length
+    value_length = architecture.number("attention.value_length") or default_length
+    return architecture.number("block_count"), heads, mean_kv_heads, key_length, value_length
 
 
 def _read_hugging_face_figures(
@@ -209,18 +239,11 @@ def _read_hugging_face_figures(
     parameter_counts = estimate_parameter_counts(config)
     parameters = 0 if size_bytes else min(MAX_SUM, sum(parameter_counts))
     if not (size_bytes or parameters):
-        if not config_file:
-            raise NoModelError(
-                f"the folder {folder.display_path()} has neither config.json nor a GGUF file, and no other weights"
-            )
-        size_bytes = _measure_largest_subfolder_weights_bytes(folder)
-        if not size_bytes:
-            raise NoModelError(
-                f"{folder.display_path(config_file)} gives no size of a model, and its folder has no weights"
-            )
+        size_bytes = _measure_subfolder_weights_or_raise(folder, config_file)
 
     quantisation = detect_quantisation(config, name)
     if parameters and not quantisation:
+        # Guess the data type. A small model is assumed to be old, and thus to have 32-bit weights.
         quantisation = "F32" if parameters < _SMALL_MODEL_PARAMETERS else "BF16"
     kv_heads, key_length, value_length = config.kv_dimensions(LayerKind.FULL)
     return _build_model_description_for_agent(
@@ -233,6 +256,23 @@ def _read_hugging_face_figures(
         bits=mean_bits_per_weight(config, parameter_counts, quantisation) if parameters else 0,
         max_context=min(config.max_context, _MAX_CONTEXT),
     )
+
+
+def _measure_subfolder_weights_or_raise(folder: Folder, config_file: str) -> int:
+    """Returns the size in bytes of a model's weights in a subfolder, as the last resort for finding its size.
+
+    Raises NoModelError if the folder has no configuration file, or if no subfolder has weights.
+    """
+    if not config_file:
+        raise NoModelError(
+            f"the folder {folder.display_path()} has neither config.json nor a GGUF file, and no other weights"
+        )
+    size_bytes = _measure_largest_subfolder_weights_bytes(folder)
+    if not size_bytes:
+        raise NoModelError(
+            f"{folder.display_path(config_file)} gives no size of a model, and its folder has no weights"
+        )
+    return size_bytes
 
 
 def _measure_largest_subfolder_weights_bytes(folder: Folder) -> int:
