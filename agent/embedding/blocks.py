@@ -33,7 +33,10 @@ class EitherBlock(Generic[_Value, _AsyncValue]):
 
 
 class PublishedBlock(EitherBlock[dict[str, Any], dict[str, Any]]):
-    """The context manager that `published` returns. It can also decorate a function that is not async."""
+    """The context manager that the method `published` returns, for use in `with` or `async with`.
+
+    It can also decorate a function that is not async.
+    """
 
     def __call__(self, function: _Function) -> _Function:
         assert isinstance(self._blocking, ContextDecorator)  # noqa: S101 - made by `contextlib.contextmanager`

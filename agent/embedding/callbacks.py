@@ -1,10 +1,11 @@
-"""Runs the callbacks of `on_change`, and delays them while one of the program's threads waits for a disk write.
+"""Runs the callbacks that a program has registered with `on_change`, and delays them during disk writes.
 
-A program may hold a lock around `set_labels`, and take the same lock in its callback. The callback runs in the agent's
-thread, and the write also needs that thread. A callback during the write would therefore deadlock.
+The delay prevents a deadlock. Suppose that a thread holds a lock while it calls `set_labels`, which writes to disk, and
+that a callback takes the same lock. The callback would block the agent's thread while it waits for the lock. The write
+needs the agent's thread too, so the write would never finish.
 
-Blocking the event loop for each write would prevent the deadlock, but a slow disk would then get the node declared
-dead. So the event loop keeps running, and only the callbacks wait.
+Blocking the event loop during each write would also prevent the deadlock. But with a slow disk, the agent would stop
+responding, and other nodes would declare it dead.
 """
 
 from __future__ import annotations
@@ -31,21 +32,21 @@ class ChangeCallbackDispatcher:
         self._delayed_deliveries: list[Callable[[], None]] = []
         """One function for each delayed callback. Calling the function delivers that callback's pending changes."""
 
-    def begin_write(self, write: object) -> None:
-        """Registers a disk write, so that the program's callbacks are delayed until the write ends.
+    def begin_write(self, write_id: object) -> None:
+        """Notes that a disk write has begun, so that the program's callbacks are delayed until the write ends.
 
-        If a callback is already waiting for an earlier write, the new write is not registered. Otherwise overlapping
-        writes could delay that callback forever.
+        If an earlier write is already delaying a callback, the new write is ignored. A series of overlapping writes
+        could otherwise delay that callback forever.
         """
         if not self._delayed_deliveries:
-            self._running_writes.add(write)
+            self._running_writes.add(write_id)
 
-    def end_write(self, write: object) -> None:
+    def end_write(self, write_id: object) -> None:
         """Unregisters a disk write, and runs the delayed callbacks if no other write is registered.
 
         The callbacks run immediately, so that a new write cannot start before them.
         """
-        self._running_writes.discard(write)
+        self._running_writes.discard(write_id)
         while self._delayed_deliveries and not self._running_writes:
             deliver_pending_changes = self._delayed_deliveries.pop(0)
             deliver_pending_changes()

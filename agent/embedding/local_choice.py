@@ -42,21 +42,24 @@ class LocalAgent(NamedTuple):
         return settings_match and not self.cluster_mismatch
 
     def config_for_separate_agent(self, config: Config) -> Config | None:
-        """Returns the settings for starting a separate agent, or None if the program should use the running agent.
+        """Returns the settings for an additional agent of this program's own, or None to share the running agent.
 
-        A separate agent is wanted only if the running agent is embedded in another program, and would stop with that
-        program. The result is also None if `config` gives the separate agent no way to join a cluster.
+        An agent that is embedded in another program stops when that program exits. Only in that case is an additional
+        agent worth starting. It must also be able to join a cluster, so the result is None if there is no seed address
+        for it.
         """
         gossip, status = config.gossip, self.status
         is_embedded_in_other_program = status.get("program_pid") not in (None, os.getpid())
         if not is_embedded_in_other_program:
             return None
         if not gossip.seeds:
-            # Use the running agent as the seed, if the cluster matches and the program has set a gossip address.
+            # The program has configured no seeds, so try to join through the running agent. That requires the same
+            # cluster, and a gossip address that the program has set explicitly.
             can_use_as_seed = status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins
             if not can_use_as_seed:
                 return None
             gossip = attrs.evolve(gossip, seeds=(parse_seed_address(status["addr"]),))
+        # Give the additional agent no API sockets.
         return attrs.evolve(config, gossip=gossip, api=attrs.evolve(config.api, socket="", http_socket=""))
 
 
@@ -91,12 +94,13 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
     seeds = set(map(format_seed, gossip.seeds))
-    # `key_matches` is None if the program has no readable key file.
+    # An agent that uses one of the program's keys is in the right cluster. The result is None if the program has no
+    # readable key file.
     key_matches = _is_agent_key_in_file(status, gossip.key_file)
     if key_matches:
         return ""
-    # Accept an agent that knows a node at one of the seed addresses, even if the keys differ. The program's key may
-    # date from before a key rotation.
+    # An agent that knows a node at one of the program's seed addresses is in the right cluster. This holds even if the
+    # keys differ, because the program's key may date from before a key rotation.
     nodes = client.call("members", {"labels": False}, _RESPONSE_TIMEOUT_SECONDS)["nodes"] if seeds else ()
     if any(node["addr"] in seeds for node in nodes):
         return ""
@@ -110,7 +114,8 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
 def _is_agent_key_in_file(status: Mapping[str, Any], key_file: str) -> bool | None:
     """Returns whether the running agent's encryption key is in `key_file`, or None if there is no readable key file.
 
-    An unreadable key file is not an error, because a program that only uses the system agent needs no key.
+    An unreadable file is not an error. A program that only uses the machine's agent does not gossip, so it needs no
+    key.
     """
     try:
         ring = load_configured_key_ring(key_file, None, os.environ)

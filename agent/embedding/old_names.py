@@ -1,7 +1,8 @@
-"""Provides the node attributes that programs written for shoal's first release may still read.
+"""Keeps old attribute names of nodes working, for programs that were written for shoal's first release.
 
-In that release, an embedded agent returned placement's internal objects: `NodeRecord`, `NodeFacts` and `Decision`.
-Their attributes stay readable on the result objects that replaced them. shoal itself does not use these aliases.
+In that release, an embedded agent returned the placement code's internal objects, such as `NodeRecord` and `NodeFacts`.
+Queries now return `Node` objects, to which this module adds the old attributes. shoal itself does not use these
+attributes.
 """
 
 from __future__ import annotations
@@ -43,14 +44,17 @@ def with_old_attributes(node_class: _Class) -> _Class:
     """
     readers: dict[str, Any] = {"record": attrgetter("_source"), "is_local": attrgetter("here")}
     readers |= {name: attrgetter(f"_source.{name}") for name in _RECORD_ATTRIBUTES}
-    readers |= {name: _make_node_facts_getter(name) for name in _FACTS_ATTRIBUTES}
+    readers |= {name: _make_computed_attribute_getter(name) for name in _FACTS_ATTRIBUTES}
     for name, reader in readers.items():
         setattr(node_class, name, property(reader))
     return node_class
 
 
-def _make_node_facts_getter(name: str) -> Any:
-    """Returns a property getter that derives a node's `NodeFacts`, and reads the attribute `name` from them."""
+def _make_computed_attribute_getter(name: str) -> Any:
+    """Returns a property getter for an old node attribute that must be computed from the node's record.
+
+    The getter computes the node's `NodeFacts`, such as its allocatable memory, and returns the field `name`.
+    """
 
     def read(node: Any) -> Any:
         return getattr(facts_of(node.record, node.node_id if node.here else ""), name)

@@ -1,10 +1,10 @@
-"""Decides when a replica's copy of the cluster view is outdated, because the agent has been silent for too long.
+"""Decides when a client's cached list of nodes is outdated, because the agent has been silent for too long.
 
 The time since the last message is not enough to decide. If the program was suspended, or has blocked its event loop,
-the agent's messages may be waiting unread in the socket. So the program must also have had `_REQUIRED_CHANCES` chances
-to read them. A chance is a moment at which a query shows that the program is running.
+the agent's messages may be waiting unread in the socket. So the program must also be seen running several times during
+the silence. Each query shows that the program is running, and so counts as one chance to read those messages.
 
-A program that queries often collects these chances through its own queries, and never waits. In a program that queries
+A program that queries often collects enough chances through its own queries, and never waits. In a program that queries
 rarely, one query waits for about a second.
 """
 
@@ -13,21 +13,21 @@ import threading
 
 from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
-# Minimum interval between two chances to read a message from the agent. A query that finds the program running counts
-# as such a chance.
+# While the agent is silent, queries count how often this program was running and could have read a message. This is the
+# minimum time between two such counts.
 CHANCE_SECONDS = 0.05
-# The program must have had this many chances to read a message from the agent, before its cached cluster view is
-# declared outdated.
+# How often this program must be seen running while the agent is silent, before the cached nodes count as outdated. A
+# program that was suspended may simply not have read the agent's messages yet.
 _REQUIRED_CHANCES = 20
-# Seconds of silence from the agent after which the program's chances to read a message begin to count. An earlier
-# chance proves nothing, because the agent may have come back since then.
+# After this many seconds without a message from the agent, queries begin to count how often this program could have
+# read one. Counting earlier would prove nothing, because the agent may have sent a message since.
 _FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
 
 _log = logging.getLogger("shoal.client")
 
 
 class AgentSilenceTracker:
-    """Tracks how long the agent has been silent since its last message to a replica. Any thread may use it."""
+    """Measures the time since a client last got an update from the agent. Any thread may use it."""
 
     def __init__(self, since: float) -> None:
         self.since = since
@@ -35,9 +35,9 @@ class AgentSilenceTracker:
         """Counts the moments at which the program was running, but still had no new message from the agent."""
         self._next_chance_at = since + _FIRST_CHANCE_SECONDS
         self._outdated = threading.Lock()
-        """Taken by the first thread that declares the replica outdated, so that only one warning is logged.
+        """Used as a flag: locked means that the cached nodes are outdated. The lock is never released.
 
-        The lock is never released.
+        Only one thread can acquire it, so the warning is logged only once.
         """
 
     @property
@@ -45,12 +45,11 @@ class AgentSilenceTracker:
         return self._outdated.locked()
 
     def try_decide_if_outdated(self, now: float) -> bool:
-        """Decides whether the agent has been silent for so long that the replica is outdated, and sets `is_outdated`.
+        """Sets `is_outdated` if the agent has been silent for too long. Returns False if it is too early to tell.
 
-        The call also records that the program is running, and so could have read a message.
-
-        Returns False if it is too early to decide, because messages may be waiting unread. The caller must then sleep
-        for `CHANCE_SECONDS`, and call again.
+        A program that was suspended may have unread messages from the agent. So the program must first be seen running
+        several times, and each call of this method counts towards that. After a result of False, the caller must sleep
+        for `CHANCE_SECONDS` and call again.
         """
         if now >= self._next_chance_at:
             self._chances += 1

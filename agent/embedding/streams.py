@@ -1,8 +1,10 @@
 """Runs an embedded agent's streaming API calls in the same process, without a socket.
 
-The streams have the same interface as a client's streams, so `hold` and `reserve` share their code with the clients.
-The handlers run as trio system tasks. A nursery would have to stay open around the program's block, and would wrap the
-block's exceptions in groups.
+The streams have the same interface as streams over the socket. So the client's code for `hold` and `reserve` also works
+for an embedded agent.
+
+Each call's handler runs as a trio system task, outside any nursery. A nursery would have to stay open around the
+program's `async with` block, and would wrap that block's exceptions in groups.
 """
 
 from __future__ import annotations
@@ -40,9 +42,9 @@ class SystemTask:
     def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
         self.scope: trio.CancelScope = trio.CancelScope()
         self._ended = trio.Event()
-        trio.lowlevel.spawn_system_task(self._run_in_cancel_scope, work)
+        trio.lowlevel.spawn_system_task(self._run_work_and_signal_completion, work)
 
-    async def _run_in_cancel_scope(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_work_and_signal_completion(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             with self.scope:
                 await work()
@@ -50,7 +52,10 @@ class SystemTask:
             self._ended.set()
 
     async def join(self, timeout: float) -> None:
-        """Waits up to `timeout` seconds for the task, even if the caller is cancelled, and then cancels the task."""
+        """Waits up to `timeout` seconds for the task to finish, and then cancels it.
+
+        The wait continues even if the caller is cancelled.
+        """
         with trio.move_on_after(timeout, shield=True):
             await self._ended.wait()
         self.scope.cancel()
@@ -74,8 +79,9 @@ class TaskStream:
         if not isinstance(definition, Stream):
             raise UsageError(f"the call {call} is not a stream", hint="use call()")
         request = api.validate_request(definition, args, caller)
-        # Bound the buffer, so that a slow reader applies backpressure as it does on the socket. The exception is a
-        # stream that keeps a resource, such as a claim, because a slow reader must not delay the claim's renewal.
+        # Limit the buffer, so that a slow reader slows the handler down, as it would over the socket. Streams that hold
+        # a resource get an unlimited buffer. Their handlers may have to renew a claim, and must never wait for the
+        # reader.
         sender, self._answers = trio.open_memory_channel[Answer](
             math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
         )

@@ -1,6 +1,7 @@
-"""`TrioClient`, which `open_local_agent` yields when an agent already runs on the machine.
+"""Defines `TrioClient`, a socket client that can stand in for an embedded agent in a trio program.
 
-It must run both code written for an `EmbeddedAgent`, whose methods are async, and code written for a blocking `Client`.
+`open_local_agent` yields this client when an agent already runs on the machine. The calling code may be written for an
+`EmbeddedAgent`, whose methods are async, or for a blocking `Client`. Both styles must work.
 
 Context managers and iterators can tell which style the caller uses. Under `async with` and `async for`, they never
 block the event loop. A plain call such as `claim` cannot know whether its result will be awaited. So the call blocks,
@@ -48,8 +49,8 @@ _Value = TypeVar("_Value")
 async def _run_in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
     """Calls `work` in a thread, and returns its result.
 
-    The call bypasses trio's default limit of 40 threads. Each held claim occupies a thread, so claims could use up that
-    limit.
+    trio's default limit of 40 threads does not apply. Holding a claim occupies one thread, so a program with many
+    claims would otherwise run out of threads.
     """
     return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=abandon, limiter=trio.CapacityLimiter(math.inf))
 
@@ -59,8 +60,8 @@ class _AsyncStreamAdapter:
 
     def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
-        # This lock serializes access to the stream, because the thread of a cancelled `receive` keeps reading until the
-        # stream ends.
+        # Lets only one thread use the stream at a time. Cancelling `receive` does not stop its thread, which may still
+        # be reading when the next call begins.
         self._reading = threading.Lock()
 
     async def receive(self, timeout: float | None) -> dict[str, Any] | None:
@@ -107,7 +108,7 @@ class _AsyncClientAdapter(AsyncSocketCalls):
         return SystemTask(work)
 
 
-class EitherWatch(Iterator[Change], AsyncIterator[Change]):
+class SyncOrAsyncChangeIterator(Iterator[Change], AsyncIterator[Change]):
     """An iterator over cluster changes that supports both `for` and `async for`."""
 
     def __init__(self, blocking: Any, awaited: Any) -> None:
@@ -126,10 +127,10 @@ class EitherWatch(Iterator[Change], AsyncIterator[Change]):
         await self._awaited.aclose()
 
 
-class SocketChanges:
-    """A queue of cluster changes with the interface of `Changes`, for an agent that is reached over its socket.
+class SocketChangeQueue:
+    """A queue of cluster changes, read from an agent's socket. It has the same methods as an embedded agent's queue.
 
-    A background task reads ahead, so that cancelling a wait loses no change.
+    A background task reads from the socket, so that no change is lost when the caller cancels a wait.
     """
 
     def __init__(self, client: Client, **selection: Any) -> None:
@@ -195,7 +196,8 @@ class _AwaitableResultMixin:
         return self._checkpoint_and_return_result().__await__()
 
     async def _checkpoint_and_return_result(self) -> Any:
-        # Let other tasks run, but do not raise Cancelled, because the call has already taken effect.
+        # Let other tasks run, as any `await` should. Do not raise Cancelled, because the blocking call has already
+        # finished and its result would be lost.
         await trio.lowlevel.cancel_shielded_checkpoint()
         return self.plain
 
@@ -220,7 +222,7 @@ def _make_result_awaitable(plain: Any) -> Any:
     return wrapper
 
 
-def _with_awaitable_result(
+def _wrap_method_to_return_awaitable(
     blocking_method: Callable[Concatenate[Client, _Arguments], object],
 ) -> Callable[Concatenate[Client, _Arguments], Any]:
     """Wraps a blocking `Client` method so that, under trio, its result can be used directly or awaited."""
@@ -236,15 +238,15 @@ def _with_awaitable_result(
 class TrioClient(Client):
     """A `Client` that also has the async methods of an `EmbeddedAgent`."""
 
-    claim: Callable[..., Any] = _with_awaitable_result(Client.claim)
-    renew: Callable[..., Any] = _with_awaitable_result(Client.renew)
-    cancel: Callable[..., Any] = _with_awaitable_result(Client.cancel)
-    extend: Callable[..., Any] = _with_awaitable_result(Client.extend)
-    claims: Callable[..., Any] = _with_awaitable_result(Client.claims)
-    gpus: Callable[..., Any] = _with_awaitable_result(Client.gpus)
-    place_claim: Callable[..., Any] = _with_awaitable_result(Client.place_claim)
-    wait: Callable[..., Any] = _with_awaitable_result(Client.wait)
-    join: Callable[..., Any] = _with_awaitable_result(Client.join)
+    claim: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.claim)
+    renew: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.renew)
+    cancel: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.cancel)
+    extend: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.extend)
+    claims: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.claims)
+    gpus: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.gpus)
+    place_claim: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.place_claim)
+    wait: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.wait)
+    join: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.join)
 
     def reserve(self, **wanted: Unpack[ReserveKeywords]) -> EitherBlock[Claim, AsyncClaim]:
         return EitherBlock(super().reserve(**wanted), _AsyncClientAdapter(self).reserve(**wanted))
@@ -283,23 +285,24 @@ class TrioClient(Client):
         return EitherBlock(super().hold(claim_id, **keywords), _AsyncClientAdapter(self).hold(claim_id, **keywords))
 
     def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> PublishedBlock:
-        """Announces a worker or a runtime to the cluster during a `with` or `async with` block.
+        """Announces a running service to the cluster during a `with` or `async with` block, so that others can find it.
 
-        See `Client.published` for the arguments.
+        `runtime` is the service's name, `instance` identifies this copy of it, and `handle` is the address at which
+        callers reach it. See `Client.published` for the other arguments.
         """
         names = runtime, instance, handle
         return PublishedBlock(super().published(*names, **more), _AsyncClientAdapter(self).published(*names, **more))
 
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
-    ) -> EitherWatch:
+    ) -> SyncOrAsyncChangeIterator:
         """Yields a `snapshot` of all nodes, and then each change, to `for` or `async for` (see `Client.watch`)."""
         keywords: dict[str, Any] = {"labels": labels, "vitals": vitals, "bookmarks": bookmarks, "resume": resume}
-        return EitherWatch(super().watch(**keywords), _AsyncClientAdapter(self).watch(**keywords))
+        return SyncOrAsyncChangeIterator(super().watch(**keywords), _AsyncClientAdapter(self).watch(**keywords))
 
-    def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> SocketChanges:
+    def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> SocketChangeQueue:
         """Returns a queue of the cluster's changes from now on: `with agent.changes() as changes`."""
-        return SocketChanges(self, labels=labels, vitals=vitals)
+        return SocketChangeQueue(self, labels=labels, vitals=vitals)
 
     async def joined(self) -> None:
         """Waits without a time limit until the agent has joined a cluster."""
