@@ -61,6 +61,15 @@ class SystemTask:
         self.scope.cancel()
 
 
+def _choose_response_buffer_size(call: str) -> float:
+    """Returns how many unread responses the named streaming call may buffer before its handler has to wait.
+
+    The limit makes a slow reader slow the handler down, as it would over the socket. A call that holds a resource has
+    no limit, because a slow reader must not delay the renewal of a claim.
+    """
+    return math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
+
+
 class TaskStream:
     """A streaming API call whose handler runs as a task in the embedded agent's event loop.
 
@@ -75,21 +84,23 @@ class TaskStream:
         caller: Caller,
         interrupt_on_stop: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
+        """Validates the streaming API call named `call`, and starts its handler in a background task.
+
+        The handler writes its responses to a buffer, from which `receive` reads them.
+        """
         definition = api.get_call(call)
         if not isinstance(definition, Stream):
             raise UsageError(f"the call {call} is not a stream", hint="use call()")
         request = api.validate_request(definition, args, caller)
-        # Limit the buffer, so that a slow reader slows the handler down, as it would over the socket. Streams that hold
-        # a resource get an unlimited buffer. Their handlers may have to renew a claim, and must never wait for the
-        # reader.
-        sender, self._answers = trio.open_memory_channel[Answer](
-            math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
-        )
-        self._parts = EventJoiner()
+
+        sender, self._responses = trio.open_memory_channel[Answer](_choose_response_buffer_size(call))
+        self._event_joiner = EventJoiner()
+        """Reassembles a large event that the handler has split over several responses."""
         self._error: ShoalError | None = None
         """The error that ended the stream. `receive` raises it after returning all buffered responses."""
 
-        async def run() -> None:
+        async def run_handler() -> None:
+            """Runs the call's handler, and stores any error for the stream's reader."""
             with sender:
                 try:
                     with interrupt_on_stop(), api.track_running_call(definition, request):
@@ -102,13 +113,13 @@ class TaskStream:
                         error, "the agent failed to handle this call; its log has the details"
                     )
 
-        self._task = SystemTask(run)
+        self._task = SystemTask(run_handler)
 
     async def receive(self, timeout: float | None) -> Answer | None:
         """Returns the next response, or None at the end of the stream. Raises Unreachable after `timeout` seconds."""
         with trio.move_on_after(math.inf if timeout is None else timeout):
-            async for part in self._answers:
-                if (response := self._parts.add({"ok": part, "more": True})) is not None:
+            async for part in self._responses:
+                if (response := self._event_joiner.add({"ok": part, "more": True})) is not None:
                     return response
             if self._error is not None:
                 raise self._error
