@@ -1,7 +1,7 @@
-"""Adds warnings to a response about values in a requirement that probably do not mean what the user intends.
+"""Warns the user about values in a node filter expression (a requirement) that are probably mistakes.
 
-Only the modules in `calls/` import this module. It loads the code that reviews requirements, which an agent does not
-need until it gets a query.
+This is a separate module so that an agent does not load the code for these checks before its first query. Only the
+modules in `calls/` import it.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from ..protocol.frames import Answer
 
 
 def with_value_warnings(response: Answer, view: View, requirement: PlacementRequirement) -> Answer:
-    """Returns the response with warnings about values in the requirement that are probably mistakes.
+    """Returns the response with warnings added about likely mistakes in `requirement`, the user's node filter.
 
-    The warnings go into the field `warnings`, and also into a separate field, `value_warnings`. The client library logs
-    that separate field if its own return value, such as a list, has no place for warnings.
+    The warnings are added to the field `warnings`, and repeated in the field `value_warnings`. The second field is for
+    client methods that return a plain list. They cannot return warnings, so they log the warnings in that field.
     """
     texts = value_warnings(view, requirement, NO_OPTIONS)
     if not texts:

@@ -24,9 +24,9 @@ DEMAND = tuple(Argument(name, check, default=None) for name, check in DEMAND_ARG
 
 
 def parse_resource_demand(arguments: Mapping[str, Any], view: View) -> Demand | None:
-    """Returns the resources that the arguments of an API call request, or None if they request none.
+    """Returns the CPUs, memory, GPUs and custom resources that an API call asks for, or None if it asks for none.
 
-    Raises BadArgument if they request a named resource that no node has.
+    Raises BadArgument if the call asks for a custom resource that no node has.
     """
     demand = demand_from_arguments(arguments)
     if demand:
@@ -39,10 +39,11 @@ def _named_resources_of_node(record: NodeRecord) -> tuple[str, ...]:
 
 
 def check_named_resources_exist(demand: Demand, view: View) -> None:
-    """Raises BadArgument if `demand` requests a named resource that no node in the cluster declares."""
+    """Raises BadArgument if `demand` asks for a custom resource that no node declares in its configuration."""
     if not demand.counters:
         return
-    # Group the nodes by their named resources, and collect the names from the keys of the groups.
+    # Collect the names of all custom resources in the cluster. Grouping the nodes by those names lets the index cache
+    # the result.
     nodes_by_resource_names = view.index.group_cached(
         view.index.facets.nodes_with_record, "counters", _named_resources_of_node
     )
@@ -59,9 +60,9 @@ def check_named_resources_exist(demand: Demand, view: View) -> None:
 
 
 def task_with_resource_demand(arguments: Mapping[str, Any], view: View) -> Task | None:
-    """Returns the argument `task`, with the resources that the call's other arguments request added to it.
+    """Returns the call's argument `task`, with the amounts from arguments such as `cpus` and `memory` added to it.
 
-    Returns None if the call has no task and requests no resources.
+    Returns None if the call has neither a task nor such amounts.
     """
     task: Task | None = arguments["task"]
     demand = parse_resource_demand(arguments, view)

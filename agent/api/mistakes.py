@@ -1,4 +1,4 @@
-"""Warnings for valid requests that put a node filter or other arguments in a place where they have no effect.
+"""Warns about requests that are valid, but that put a node filter or an argument where it has no effect.
 
 These requests are not refused, because earlier releases accepted them and programs may still send them.
 """
@@ -22,9 +22,9 @@ _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
 
 def review_labels_argument(labels: object) -> tuple[str, ...]:
-    """Returns a warning if the argument `labels`, which should list label keys, has a condition such as `rack=b`.
+    """Returns a warning if the client has mistaken the argument `labels` for a node filter, as in `rack=b`.
 
-    The first time that any client makes this mistake, it is also written to the agent's log.
+    That argument only lists the label keys to show. The first such mistake is also written to the agent's log.
     """
     warnings = labels_argument_warnings(labels)
     if warnings:

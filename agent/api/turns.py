@@ -23,8 +23,8 @@ import trio
 
 T = TypeVar("T")
 
-# Maximum time in seconds to spend on client requests in one iteration of the event loop. The shortest deadline of a
-# gossip probe tolerates a delay of 40 ms, and other tasks also need time in each iteration.
+# Maximum time in seconds to spend on client requests in one iteration of the event loop. Gossip's failure detection
+# tolerates a delay of only 40 ms per probe, and other tasks need part of that time too.
 SLICE_SECONDS = 0.002
 
 
@@ -77,13 +77,14 @@ class FairScheduler:
         self._needs_new_slice = trio.Event()
 
     async def run_in_turn(self, uid: int, work: Callable[[], T]) -> T:
-        """Runs the synchronous function `work` when it is the turn of the user `uid`, and returns its result.
+        """Runs the synchronous function `work` for the user `uid`, and returns its result.
 
-        If no other work is queued and the current time slice is not used up, `work` runs at once. Otherwise it runs
-        later, in the scheduler's task. It does not run at all if the calling task is cancelled first.
+        Normally `work` runs at once. If clients have used up their time in this iteration of the event loop, or other
+        work is waiting, `work` is queued, and users take turns. Queued work is dropped if the calling task is
+        cancelled.
         """
         if self._slice_used_s < SLICE_SECONDS and not self._queue:
-            return self._run_and_charge_time(work)
+            return self._run_and_record_time_used(work)
         queued = _QueuedWork(work)
         self._queue.put(uid, queued)
         self._needs_new_slice.set()
@@ -92,8 +93,8 @@ class FairScheduler:
             raise queued.error
         return queued.result
 
-    def _run_and_charge_time(self, work: Callable[[], T]) -> T:
-        """Runs `work`, and adds its duration to the time used in the current time slice."""
+    def _run_and_record_time_used(self, work: Callable[[], T]) -> T:
+        """Runs `work`, and counts its duration against the time that clients may use in this event-loop iteration."""
         started_at = trio.current_time()
         try:
             return work()
@@ -120,7 +121,7 @@ class FairScheduler:
             if not queued.done.statistics().tasks_waiting:
                 continue
             try:
-                queued.result = self._run_and_charge_time(queued.work)
+                queued.result = self._run_and_record_time_used(queued.work)
             except Exception as error:  # noqa: BLE001 - `run_in_turn` raises the error in the client's task
                 queued.error = error
             queued.done.set()

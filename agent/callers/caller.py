@@ -23,8 +23,8 @@ from .claim_watch import ClaimWatch
 
 # The number of this socket option comes from Linux's asm-generic/socket.h. Python's socket module does not define it.
 _SO_PEERGROUPS = 59
-# The largest buffer, in bytes, that Python's getsockopt accepts. If a peer's group ids do not fit in it, they are
-# looked up in the system's group database instead.
+# The largest buffer, in bytes, that Python's getsockopt accepts. It limits how many group ids of a client can be read
+# from the socket. For a client with more groups, the system's group database is used instead.
 _MAX_SOCKET_OPTION_BYTES = 1024
 _MAX_USER_NAME_LENGTH = 64
 # These constants come from macOS's sys/un.h. The struct is `xucred {version, uid, ngroups, groups[16]}`.
@@ -50,29 +50,29 @@ class Caller:
     """The ids of the user's Unix groups, including the primary group."""
     level: Level
     calls: frozenset[str] = frozenset()
-    """The API calls that this user may make at any permission level, such as those in the setting `api.group_calls`."""
+    """API calls that this user may make even without the required permission level, as set by `api.group_calls`."""
     node: str = ""
     """The id of the node whose agent forwarded the call. Empty if the user is on this machine."""
     pid: int = 0
     """The id of the process that connected, or 0 if it is unknown."""
     attempt: str = ""
-    """A unique id for one attempt to get a claim from another node. It lets the requester withdraw just that attempt.
+    """For a claim request to another node, a unique id by which the requester can later withdraw exactly this request.
 
     See `ForwardedRequestTracker` in `node.claims.attempts`.
     """
     user: str = ""
     """For a call forwarded from another node, the user name that the forwarding agent reported."""
     is_placed: bool = False
-    """True if this agent's automatic node selection, rather than the user, chose the node for the requested claim."""
+    """For a claim request, True if the agent chose the target node, and False if the user named it."""
     skips_suspect: bool = False
     """If true, a claim request is abandoned as soon as gossip suspects that the target node has failed.
 
     The agent sets this flag when another node could grant the claim instead.
     """
     watch: ClaimWatch | None = None
-    """Tracks which node has not yet responded to a claim request, so that a slow node can be skipped.
+    """While the agent asks nodes for a claim on this caller's behalf, records which node it is waiting for.
 
-    The field is None except while the agent searches for nodes for a request that is allowed to queue.
+    A watchdog uses this to give up on a slow node. None if no watchdog is monitoring the request.
     """
 
     @property

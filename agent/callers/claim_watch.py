@@ -1,4 +1,4 @@
-"""Defines `ClaimWatch`, which records the node that has been asked for a claim and has not responded yet.
+"""Records which node has been asked for a claim and has not responded yet.
 
 The module `reserving.stalls` polls these objects, and cancels the wait for a node whose response is overdue.
 """
@@ -16,16 +16,16 @@ if TYPE_CHECKING:
 
 @attrs.define(eq=False)
 class ClaimWatch:
-    """Tracks the outstanding claim request while the agent searches for a node that will grant a claim.
+    """Records which node the agent is waiting for, while the agent asks one node after another for a claim.
 
-    Cancelling `scope` aborts the search.
+    If that node is too slow, a watchdog cancels `scope` to abort the search.
     """
 
     scope: trio.CancelScope
     node_id: str = ""
     """The id of the node whose response is awaited. Empty while no claim request is outstanding."""
     unanswered_checks: int = 0
-    """The number of periodic checks that have found the current claim request still unanswered."""
+    """How many times the watchdog has polled since the claim request was sent, without finding a response."""
     is_stalled: bool = False
     """True if the node's response to the claim request is overdue."""
 
@@ -37,8 +37,8 @@ class ClaimWatch:
 
     @property
     def is_abandoned(self) -> bool:
-        """True if the search for a node was cancelled while a node's response to a claim request was overdue.
+        """True if the agent has given up on a node because its response to a claim request was overdue.
 
-        Waiting for the unresponsive node to confirm that the request is withdrawn would then be pointless.
+        The agent must still withdraw the request, but should not wait for the unresponsive node to confirm that.
         """
         return self.is_stalled and self.scope.cancel_called

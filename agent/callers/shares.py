@@ -1,8 +1,9 @@
 """Divides a limited resource, such as connections or memory, among users, so that no user can take all of it.
 
-A user may hold at most as much as is still free (Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with
-alpha = 1). A single user can get half, two users can get a third each, and some is always left for the next user. A
-fixed limit per user would either be too low for one busy program, or let two users take everything.
+A user's total may not exceed the amount that is still free. So a single user can get half, two users can get a third
+each, and some is always left for the next user. A fixed limit per user would either be too low for one busy program, or
+let two users take everything. The rule is from Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with alpha
+= 1.
 
 The module `socket.admission` uses this for connections, and the call registry uses it for the bytes that are buffered
 for slow clients.
@@ -23,8 +24,8 @@ class FairShareLimiter:
     def try_allocate(self, uid: int, amount: int = 1, *, overdraft: int = 0) -> bool:
         """Allocates `amount` more of the resource to the user and returns True, or allocates nothing and returns False.
 
-        Normally the user's new total must not exceed the amount that is currently free. If `overdraft` is not 0, that
-        per-user limit is ignored, and all users together may exceed the resource's total by `overdraft`.
+        Normally a user may hold no more than is still free. A nonzero `overdraft` is for privileged users: it lifts
+        that rule, and lets the allocation exceed the resource's capacity by up to `overdraft`.
         """
         free = self.total - self.held
         held_by_user = self.held_by_uid.get(uid, 0)

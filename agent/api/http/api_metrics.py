@@ -34,7 +34,7 @@ def _read_error_counts(api: Api) -> Iterator[MetricSample]:
 
 
 def _read_incident_counts(api: Api) -> Iterator[MetricSample]:
-    """Yields the value of each API counter that counts neither a call nor an error, such as "slow requests"."""
+    """Yields the counts of incidents, such as "slow requests". All counters except calls and errors are incidents."""
     call_and_error_names = {*api.call_names, ShoalError.kind, *ShoalError.by_kind}
     return samples_labelled_by_key(
         {name: api.counters[name] for name in {*INCIDENTS, *api.counters} - call_and_error_names}
@@ -44,10 +44,10 @@ def _read_incident_counts(api: Api) -> Iterator[MetricSample]:
 def _sum_over_waiting_tasks_by_user(
     api: Api, amount_per_task: Callable[[WaitingRequest], float]
 ) -> Iterator[MetricSample]:
-    """Yields one sample per user: the sum of an amount, such as requested GPUs, over the user's queued tasks.
+    """Yields one metric sample per user: the total that the user's queued tasks need, such as their number of GPUs.
 
-    A queued request may stand for several identical tasks. `amount_per_task` returns the amount for one task of a
-    request.
+    `amount_per_task` returns the amount for one task. One queued request may stand for several identical tasks, and
+    each of them is counted.
     """
     by_user: dict[str, float] = defaultdict(float)
     for waiter in api.coordinator.waitlist.waiting_requests() if api.has_coordinator else ():

@@ -48,8 +48,7 @@ def encode_json_chunks(result: Answer | PagedResponse) -> Iterator[bytes]:
     prefix = unclosed_object + comma + _encode_json(first_page.name) + b":["
     for page in chain((first_page,), result.parts):
         for start in range(0, len(page.items), _ROWS_PER_CHUNK):
-            # Strip the brackets from the encoded rows, so that the rows continue the JSON list that the first chunk
-            # opened.
+            # Strip the `[` and `]` from each batch of rows, because all batches are parts of one long JSON list.
             yield prefix + _encode_json(page.rows(start, start + _ROWS_PER_CHUNK))[1:-1]
             prefix = b","
     yield b"]}\n"

@@ -85,8 +85,8 @@ class HttpApiRouter:
         query_pairs = request.query
         deadline = math.inf
         if isinstance(call, Command):
-            # Remove `deadline_ms` from the query string, because the server handles that parameter and the call does
-            # not declare it.
+            # Take `deadline_ms` out of the query string. It is meant for the HTTP server, and the API call would reject
+            # it as an unknown argument.
             deadline = _parse_deadline_parameter([pair for pair in query_pairs if pair[0] == DEADLINE.name])
             query_pairs = tuple(pair for pair in query_pairs if pair[0] != DEADLINE.name)
 
@@ -99,8 +99,8 @@ class HttpApiRouter:
 
         last_event_id = request.headers.get("last-event-id")
         if last_event_id and route.has_resume_argument:
-            # Prefer the Last-Event-ID header to the `resume` argument. A browser reconnects with its original URL, so
-            # the argument in that URL is out of date.
+            # When a browser reconnects to an event stream, it reuses the original URL and sends its current position in
+            # Last-Event-ID. So that header overrides the URL's outdated `resume` argument.
             arguments["resume"] = last_event_id
         return RoutedCall(call, arguments, deadline)
 

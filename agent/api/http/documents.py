@@ -62,7 +62,8 @@ def build_status_page() -> HttpResponse:
         f"script-src{hashes_by_tag['script']}",
         f"style-src{hashes_by_tag['style']}",
         "connect-src 'self'",
-        "img-src data:",  # The page's empty favicon is a data URL.
+        # Allow data URLs, because the page's empty favicon is a data URL.
+        "img-src data:",
         "base-uri 'none'",
         "form-action 'none'",
         "frame-ancestors 'none'",
@@ -82,7 +83,7 @@ def _format_csp_hash(content: bytes) -> str:
 
 
 def build_readiness_response(agent: AgentHandle) -> HttpResponse:
-    """Returns the response for `/readyz`: 503 while clients should not use this agent to place work, or else 200."""
+    """Returns the response for `/readyz`: 200 if the agent is ready, or 503 with the reason why it is not."""
     if reason := _find_reason_not_ready(agent):
         return HttpResponse(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
     return HttpResponse(b"ready\n")

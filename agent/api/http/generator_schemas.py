@@ -18,7 +18,7 @@ _NULL = {"type": "null"}
 def simplify_schema_for_codegen(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a simplified copy of a JSON Schema, which OpenAPI code generators can handle.
 
-    In the copy, numbers have an explicit 64-bit format, and the only unions are those of one type with null.
+    Numbers get an explicit 64-bit format. Unions are merged into one type, which may be nullable.
     """
     schema = dict(exact_schema)
     is_union = "anyOf" in schema or isinstance(schema.get("type"), list)
@@ -72,8 +72,8 @@ def _merge_union_alternatives(alternatives: Sequence[Mapping[str, Any]]) -> dict
         return simplified
     if "type" not in simplified or "enum" in simplified:
         return {"anyOf": [_NULL, simplified]}
-    # Express nullability as a list of types. With `anyOf`, OpenAPI Generator would also make other fields of the same
-    # type nullable.
+    # Write a nullable type as `[type, "null"]`, not with `anyOf`. Given `anyOf`, OpenAPI Generator wrongly makes other
+    # fields of the same type nullable too.
     return simplified | {"type": [simplified["type"], "null"]}
 
 

@@ -31,12 +31,13 @@ class TcpHttpListener(BaseListener):
     group: int | None = None
     missing_group: str = ""
     unavailable_address: Address | None = None
-    """The configured address, while the socket cannot be bound because this machine lacks that address. Otherwise None.
+    """The address to bind later, if this machine does not have the configured address yet. None once it is bound.
 
-    While the address is missing, `sock` is only a placeholder, and the server retries the bind periodically.
+    Until then, `sock` is only a placeholder, and the server retries the bind periodically.
     """
     purpose: str = "HTTP"
-    """The port's name in error messages: "HTTP" or "metrics". Errors also derive the flag from it, as in `--http`."""
+    """The port's name in error messages: "HTTP" or "metrics". In lower case, it is also the command-line flag's name.
+    """
 
     @property
     def address(self) -> Address:
@@ -72,7 +73,8 @@ def open_tcp_listener(address: Address, purpose: str = "HTTP") -> TcpHttpListene
     except AddressUnusable as error:
         if not error.is_temporary:
             raise
-        # Use an unbound UDP socket as a placeholder. It has no port, so it never becomes readable.
+        # The server needs a socket to wait on until the address appears. An unbound UDP socket suits, because it never
+        # becomes readable.
         placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         return TcpHttpListener(address_text(address), placeholder, unavailable_address=address, purpose=purpose)
 

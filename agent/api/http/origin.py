@@ -34,8 +34,8 @@ def reject_cross_site_request(authority: str, headers: Mapping[str, str], *, loo
     `authority` is the requested host and port. `loopback` is true if the request arrived on the API's loopback TCP
     port.
     """
-    # On the loopback port, reject a host name that is not a loopback name or address, because it may indicate DNS
-    # rebinding.
+    # Guard against DNS rebinding, where an attacker's domain resolves to 127.0.0.1. Such a request arrives on loopback,
+    # but names the attacker's domain as its host.
     if loopback and not is_loopback_host(authority):
         raise HttpFault(
             HTTPStatus.MISDIRECTED_REQUEST,
@@ -64,7 +64,8 @@ def is_from_other_site(headers: Mapping[str, str]) -> bool:
 def is_loopback_host(authority: str) -> bool:
     """Returns True if `authority`, a host with an optional port, is "localhost" or a loopback address.
 
-    Any port number is accepted, because `ssh -L` changes the port, and the host alone reveals DNS rebinding.
+    Any port is accepted, because a client that connects through `ssh -L` may use a different port. Checking the host is
+    enough to detect DNS rebinding.
     """
     host, _, port = authority.rpartition(":") if _has_port(authority) else (authority, "", "")
     if port and not (port.isascii() and port.isdigit()):

@@ -31,7 +31,8 @@ _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with
 class ActivatedListener(BaseListener):
     """A listening socket that systemd passed to the agent. systemd keeps the socket and its file after `close`.
 
-    `group` is None if the socket file does not belong to the configured Unix group.
+    `group` is the gid of the Unix group that is configured for API access. It is None if that group does not own the
+    socket file.
     """
 
     _file: tuple[int, int]
@@ -42,9 +43,9 @@ class ActivatedListener(BaseListener):
         return self.sock.fileno() >= 0 and read_device_and_inode(self.path) != self._file
 
     def retry_group_lookup(self) -> bool:
-        """Repeats the lookup of the configured Unix group, which did not exist earlier.
+        """Checks whether the Unix group that is configured for API access, and was missing earlier, exists now.
 
-        Returns True, and records the group, if the group exists now and owns the socket file.
+        If the group exists and owns the socket file, its members get access from now on, and the result is True.
         """
         gid = look_up_group_id(self.missing_group)
         if gid is None or Path(self.path).stat().st_gid != gid:
@@ -105,8 +106,8 @@ def listener_from_systemd_socket(sock: socket.socket, path: str, group: str) -> 
         )
     configured_gid = look_up_group_id(group)
     file_gid = Path(path).stat().st_gid
-    # Use the configured Unix group only if it owns the socket file. A group that does not exist is looked up again
-    # later.
+    # Give the configured Unix group access only if it owns the socket file. If the group does not exist yet, remember
+    # its name, so that the lookup can be retried.
     gid = configured_gid if file_gid == configured_gid else None
     missing_group = group if configured_gid is None else ""
     return ActivatedListener(path, close_socket_in_children(sock.dup()), gid, missing_group, file_id)

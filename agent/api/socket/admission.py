@@ -16,19 +16,19 @@ import trio
 from ...callers.caller import Caller, Level
 from ...callers.shares import FairShareLimiter
 
-# Maximum number of client connections. One user can have half of them, which is enough for a runtime such as Ray with
-# 4096 workers. Each connection needs a file descriptor and about 8 KiB.
+# Maximum number of client connections. A single user may use half of them, which is enough for Ray with 4096 workers.
+# Each connection needs a file descriptor and about 8 KiB.
 MAX_CLIENT_CONNECTIONS = 8192
 # Additional connections for root and the agent's user, so that an operator can always connect.
 RESERVED = 64
 # Number of file descriptors that client connections must leave free for gossip, files, hardware detection and
 # libraries.
 OTHER_DESCRIPTORS = 256
-# The connection limit never falls below this number, even if the process has few file descriptors. This is safe because
-# the server survives running out of descriptors.
+# The connection limit never falls below this number, even if the process has few file descriptors. Running out of
+# descriptors is tolerable, because the server then just pauses accepting connections.
 MIN_CONNECTION_LIMIT = 64
-# Minimum age in seconds of a connection that is preferred for eviction when an administrator needs a slot. A younger
-# connection may be in the middle of its call.
+# When a connection must be closed to make room for an administrator, connections younger than this many seconds are
+# spared if possible. They may be in the middle of their call.
 MIN_EVICTION_AGE_SECONDS = 1.0
 
 
@@ -63,10 +63,11 @@ class ConnectionLimiter:
         return self._shares.held
 
     def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
-        """Returns a slot for a new connection, or None if a limit is reached. Free the slot with `release_slot`.
+        """Counts a new connection against the limits, and returns its entry. Returns None if a limit is reached.
 
-        An administrator always gets a slot. If even the slots reserved for administrators are used up, another
-        connection is evicted.
+        An administrator is never refused. If necessary, another connection is closed to make room.
+
+        Call `release_slot` when the connection ends.
         """
         is_admin = caller.level is Level.ADMIN
         has_slot = self._shares.try_allocate(caller.uid, overdraft=RESERVED if is_admin else 0)
@@ -84,15 +85,16 @@ class ConnectionLimiter:
         return client
 
     def release_slot(self, client: AdmittedClient) -> None:
-        """Releases the slot of a connection. Does nothing if `admit` has already evicted the connection."""
+        """Stops counting a closed connection against the limits. Does nothing if the connection was evicted earlier."""
         if client in self._admitted.get(client.uid, ()):
             self._remove_client(client)
 
     def _choose_client_to_evict(self, now: float) -> AdmittedClient:
-        """Returns the connection to evict, which belongs to the user with the most connections.
+        """Chooses a connection to close, among those of the user who has the most connections.
 
-        Picks that user's youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old, or else the oldest.
-        Long-lived connections are spared, because they tend to belong to connection pools and watches.
+        Old connections tend to belong to connection pools and watches, and brand-new ones may be in the middle of a
+        call. So the choice is the youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old. If all are
+        younger than that, the choice is the oldest.
         """
         clients = max(self._admitted.values(), key=len)
         settled = (client for client in reversed(clients) if now - client.since >= MIN_EVICTION_AGE_SECONDS)
@@ -117,7 +119,8 @@ def connection_limit() -> int:
 def pidfd_limit() -> int:
     """Returns the maximum number of pidfds to open for watching client processes.
 
-    This is the number of file descriptors left after all other uses, but at least `MIN_CONNECTION_LIMIT`.
+    Pidfds may use the file descriptors that are not budgeted for connections or other uses. The result is at least
+    `MIN_CONNECTION_LIMIT`.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(MIN_CONNECTION_LIMIT, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)

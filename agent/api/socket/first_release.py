@@ -14,8 +14,8 @@ from typing import Any
 
 from ...protocol.frames import Answer
 
-# For each API call whose response format has changed, the arguments that the client of shoal's first release always
-# sent.
+# Maps an API call to the arguments that clients of shoal's first release always sent with it. These arguments help to
+# recognise such a client. Only calls whose response format has changed since then are listed.
 _ARGUMENTS_ALWAYS_SENT = {
     "members": {"labels"},
     "show": {"node"},
@@ -34,9 +34,9 @@ _OMITTED_NODE_DEFAULTS = (("here", False), ("schedulable", "yes"), ("udp_broken"
 def is_from_first_release(message: Mapping[str, Any]) -> bool:
     """Returns True if a request seems to come from shoal's first release, and needs the old response format.
 
-    Such a request lacks the field `compact`, which later clients always send. A hand-written client may lack that field
-    too. But unlike the first release, it has no reason to spell out default arguments, or to set a deadline on a query,
-    which ignores deadlines.
+    Requests carry no version, so this is a heuristic. Later releases always send the field `compact`, but hand-written
+    clients may omit it too. Two habits tell the first release from those clients: it sent arguments even if they had
+    their default values, and it set a deadline on queries, where a deadline has no effect.
     """
     if "compact" in message:
         return False
@@ -45,7 +45,8 @@ def is_from_first_release(message: Mapping[str, Any]) -> bool:
     if always_sent is None or args is None or not hasattr(args, "keys") or not always_sent <= args.keys():
         return False
     if message["call"] == "watch":
-        # Recognise the old client's `watch` by its exact set of arguments and its fixed flow-control credit.
+        # For the streaming call `watch`, the old client sent exactly these arguments, and always a flow-control window
+        # of 64.
         return args.keys() == always_sent and args["credit"] == 64
     return "deadline_ms" in message
 
@@ -62,8 +63,8 @@ def to_first_release_format(response: Answer) -> Answer:
 
 def _node_to_first_release_format(row: Answer) -> Answer:
     """Returns a node's dict without the fields that shoal's first release omitted."""
-    # Only the detailed description of a single node has the field `engines`. In a list of nodes, the first release also
-    # omitted `devices`, and some fields that had their default value.
+    # The first release omitted more fields in a list of nodes than in the detailed description of one node. Tell the
+    # two apart by the field `engines`, which only the detailed description has.
     is_detailed = "engines" in row
     omitted_defaults = () if is_detailed else _OMITTED_NODE_DEFAULTS
     if not is_detailed:
