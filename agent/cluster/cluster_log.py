@@ -90,9 +90,10 @@ class RateLimitedLog:
 
 
 class ClusterLog:
-    """Logs the changes of other nodes, and each time that this node refutes a suspicion.
+    """Writes a log line when another node joins, fails, leaves or otherwise changes.
 
-    The other changes of this node are logged by the module `audit`.
+    One event of the local node is logged here too: its SWIM refutation, when other nodes wrongly suspect that it has
+    failed. The module `audit` logs the local node's other changes.
     """
 
     def __init__(self) -> None:
@@ -109,8 +110,8 @@ class ClusterLog:
 
         `accusers` are the names of the nodes that suspect the changed node because their probes failed.
         """
-        # Skip the suspicions and refutations of an unreachable node, because they recur every second. The event
-        # `node.unreachable` is logged instead.
+        # A node that others cannot reach is suspected of failure every second, and refutes each suspicion. Do not log
+        # this cycle. The event `node.unreachable` reports the problem instead.
         if record.unreachable and kind in (ChangeKind.SUSPECTED, ChangeKind.REFUTED):
             return
         old_address_field: dict[str, str] = {}
@@ -133,7 +134,8 @@ class ClusterLog:
                 self._log.info(
                     "node.replaced", **_node_log_fields(record), **old_address_field, generation=record.generation
                 )
-            # If the address changed with a restart, the event `node.replaced` has already logged the new address.
+            # Log a move only if the address differs from the previous record. When a node restarts at a new address,
+            # the log line for the restart has already reported the move.
             case ChangeKind.ADDRESS if old_address_field:
                 self._log.info("node.moved", **_node_log_fields(record), **old_address_field)
             case ChangeKind.UDP_BROKEN | ChangeKind.UDP_WORKS:
@@ -174,8 +176,8 @@ class ClusterLog:
         `label_sources` says who set each operator-defined label, including labels that have just been removed.
         """
         changed_keys = changed_label_keys(previous, record)
-        # Compare a new or restarted node with an empty record. A restart makes the node's scheduling state and
-        # reachability unknown for a while, and this reset must not be logged as a change.
+        # After a node restarts, its cordon state and reachability are reset until gossip delivers them again. To avoid
+        # logging that reset as a change, compare a restarted node, like a new node, with an empty record.
         if previous is None or previous.generation != record.generation:
             previous = NodeRecord(node_id="")
 
@@ -191,7 +193,7 @@ class ClusterLog:
             self._log.info("node.reachable", **_node_log_fields(record))
 
         if changed_keys:
-            authors = {_describe_label_author(label_sources.get(key)) for key in changed_keys}
+            authors = {_describe_who_set_label(label_sources.get(key)) for key in changed_keys}
             labels = join_truncated(changed_keys[:_MAX_LABELS_SHOWN], len(changed_keys))
             self._log.info("node.labels", **_node_log_fields(record), labels=labels, set_by=", ".join(sorted(authors)))
 
@@ -204,7 +206,7 @@ def _scheduling_fields_to_compare(record: NodeRecord) -> tuple[object, ...]:
     return record.schedulable, record.weight, record.schedule_note.reason
 
 
-def _describe_label_author(source: LabelSource | None) -> str:
+def _describe_who_set_label(source: LabelSource | None) -> str:
     """Returns who set a label: hardware detection, the configuration, or a user id on the label's node."""
     if source is None:
         return "detection"

@@ -1,9 +1,10 @@
-"""The decorator and the types with which `doctor` and `doctor_machine` declare the checks of `shoal doctor`.
+"""The decorator and the types for declaring a check of the diagnostic command `shoal doctor`.
 
-A check that finds nothing reports its *OK text*. If the check had nothing to examine, that text must say so.
+A check that finds nothing reports a success message. If the check had nothing to examine, that message must say so.
 
-A check can also yield a *remark*: a finding with the level `OK` and some advice. The advice is printed under "what to
-do", but changes neither the exit code nor the response field `well`.
+A check can also give advice without reporting a failure, by yielding a finding with the level `OK`. The advice is
+printed under "what to do". It changes neither the command's exit code nor the overall result in the API response (the
+field `well`).
 """
 
 from __future__ import annotations

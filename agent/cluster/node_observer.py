@@ -41,15 +41,15 @@ class NodeObserver:
         self.identity: Identity = identity
         self.conflicts: tuple[str, ...] = ()
         self.listeners: list[Callable[[Changed, Member | None], None]] = []
-        """Functions that are called after each change of a member, except for new load and memory measurements."""
+        """Callbacks to run when a cluster member changes. A member's periodic load reports do not trigger them."""
         self._roster = roster
         self._keys = keys
         self._state = state
 
     def on_member_change(self, change: Changed, member: Member | None) -> None:
-        """Passes a member's change to the roster, the listeners and the key manager.
+        """Passes a member's change to the cluster view (`Roster`), the listeners and the manager of encryption keys.
 
-        New load measurements go only to the roster.
+        A member's periodic load reports go only to the cluster view.
         """
         self._roster.on_member_change(change, member)
         if change.what is ChangeKind.VITALS:
@@ -68,7 +68,10 @@ class NodeObserver:
         self._roster.on_isolation_change(isolated=isolated)
 
     def on_reachability_change(self, reachability: Reachability, address: Address) -> None:
-        """Logs that this node became reachable or unreachable. The gossip core itself informs the other nodes."""
+        """Logs that other nodes can no longer reach this node, or can reach it again.
+
+        Logging is all that is needed, because the gossip protocol already tells the other nodes.
+        """
         if not reachability.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
@@ -88,8 +91,8 @@ class NodeObserver:
         try:
             save_identity(self._state, identity)
         except StateUnusable as error:
-            # Keep running although the identity was not saved. The next start still gets a larger generation number,
-            # because it derives that number from the wall clock.
+            # Keep running although the identity was not saved. The identity includes a number that must grow with each
+            # restart. That number will still grow, because the next start derives it from the wall clock.
             log.warning("state.not_stored", error=error.message)
         self.identity = identity
         self._roster.on_new_identity(identity.node_id)

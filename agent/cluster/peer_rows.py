@@ -24,14 +24,16 @@ class PeerState(enum.StrEnum):
     LONG_DEAD = "long-dead"
     """The machine has been dead for over a day."""
     UNSEEN = "unseen"
-    """The machine disappeared while this agent was stopped or suspended."""
+    """The machine is no longer a member, but this agent did not see it go, because the agent was stopped or suspended.
+    """
 
 
 @attrs.frozen(kw_only=True)
 class PeerRow:
     """What this agent stores on disk about one machine that is or was a cluster member.
 
-    Gossip's tombstone for the machine would not be enough: it lacks the name and the key ids, and is lost at a restart.
+    Gossip also keeps a tombstone for each former member. But a tombstone lacks the machine's name and the ids of its
+    encryption keys, and is lost when the agent restarts.
     """
 
     name: str = ""
@@ -54,10 +56,11 @@ class PeerRow:
 
 
 def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
-    """Returns the stored data of a peer that is no longer a member, with its state advanced to the time `now`.
+    """Returns the stored entry of a former cluster member, updated for the time that has passed until `now`.
 
-    The peer is expected back for `wait_s` seconds from the time `since`. After that, `wait_s` becomes 0.
-    `reap_after` is the number of seconds for which gossip lists a dead or departed member; the default is a day.
+    The machine is expected back for `row.wait_s` seconds after it disappeared. Once that time is over, `wait_s` becomes
+    0 in the result. `reap_after` is the number of seconds for which gossip still lists a dead or departed member; the
+    default is a day.
     """
     if not row.wait_s:
         return row
@@ -68,7 +71,7 @@ def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int,
         since = now
 
     if tombstone is not None and tombstone.is_reaped:
-        # Gossip's tombstone shows that the machine died or left over a day ago.
+        # Gossip removed (reaped) this machine from its member list, because the machine died or left over a day ago.
         if tombstone.state is State.LEFT:
             wait_s = 0
         elif state is not PeerState.LONG_DEAD:
@@ -76,12 +79,12 @@ def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int,
             since = now - int(tombstone.age)
             wait_s = ABSENCE_WAIT_SECONDS
     elif was_last_seen_alive:
-        # Gossip dropped a live member because this agent was paused for a long time. Stop expecting the member back,
-        # because other nodes may have forgotten it meanwhile.
+        # The peer was last seen alive, yet gossip no longer lists it. This happens after this agent was suspended for a
+        # long time. Stop expecting the peer back, because an operator may have removed it from the cluster meanwhile.
         wait_s = 0
     elif state is PeerState.DEAD and now - since >= reap_after:
-        # Gossip dropped a dead member because this agent was paused for a long time. Only the stored time then shows
-        # how long the member has been dead.
+        # This agent was suspended for a long time, and gossip then discarded the dead peer. So only the stored time of
+        # death shows that the peer has been dead for long.
         state = PeerState.LONG_DEAD
 
     if now - since >= wait_s:

@@ -1,7 +1,8 @@
-"""Pings absent known peers that might not find this node by themselves. This node joins any member that answers.
+"""Pings the last addresses of former cluster members, and rejoins any that answer.
 
-Only an agent with a cluster key searches. Without a key, a stranger that later got a peer's old address would join the
-cluster. `known_peers` keeps the table of peers and their last addresses.
+Former members that would find this node by themselves are skipped. The search runs only if gossip is encrypted. Without
+encryption, an unrelated machine that has taken over a peer's old address could join the cluster. The module
+`known_peers` stores the addresses.
 """
 
 from __future__ import annotations
@@ -76,16 +77,17 @@ class AbsentPeerSearch:
             alive_addresses = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
             absent_peers = self._select_peers_to_ping(own_address)
 
-            # Take part in this round only at random, so that a large cluster does not flood an address.
+            # Every node runs this search, so a large cluster could flood an absent peer's address. To avoid that, skip
+            # the round at random, so that only a few nodes send pings in each round.
             is_taking_part = random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND
             if is_taking_part:
                 for row, address in absent_peers:
                     if row.address != own_address and row.address not in alive_addresses:
                         self._ping_with_each_cluster_key(row, address)
 
-            # While no peer is alive, also ping by host name, in rounds 1, 2, 4, 8 and so on. Host names are needed only
-            # if both machines have changed their addresses. So try only the peers that know this agent by an old
-            # address (`met_at`).
+            # If this machine and a peer have both changed their addresses, only a DNS lookup can bring them together.
+            # So while this node is alone, also ping by host name, in rounds 1, 2, 4, 8 and so on. Do this only for
+            # peers that knew this agent at an earlier address (`met_at`).
             rounds_alone = 0 if alive_addresses else rounds_alone + 1
             is_power_of_two = rounds_alone.bit_count() == 1
             if is_power_of_two:
@@ -98,11 +100,11 @@ class AbsentPeerSearch:
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
 
     def _select_peers_to_ping(self, own_address: str) -> list[tuple[PeerRow, Address]]:
-        """Returns the most recently lost peers that might not find this node unaided, with their last addresses."""
+        """Returns the absent peers that this agent should ping, with their last addresses, most recently lost first."""
         rows: list[PeerRow] = []
         for row in self._peers.rows.values():
-            # Skip a peer that left on purpose and knows this agent's address. That peer searches by itself when it
-            # starts, or else wants to be left alone.
+            # Skip live peers. Also skip a peer that left on purpose and knows this agent's current address. If that
+            # peer wants to return, it will contact this agent when it starts.
             can_find_this_node = row.state is PeerState.ALIVE or (
                 row.state is PeerState.LEFT and row.met_at == own_address
             )

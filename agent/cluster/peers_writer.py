@@ -29,9 +29,9 @@ class PeersFileWriter:
         """The content that `peers.json` should have. Replace the list but never modify it: another thread reads it."""
 
     def plan_write(self) -> PlannedChange[None]:
-        """Returns a change that writes the desired content to `peers.json` when a `ChangeQueue` executes it.
+        """Returns a pending write of the desired content to `peers.json`, for a `ChangeQueue` to execute.
 
-        If the file is up to date, the change writes nothing and so needs no thread.
+        If the file is already up to date, the result does no I/O, so the queue need not use a worker thread.
         """
         content = self.desired_content
         if content == self.stored_content:

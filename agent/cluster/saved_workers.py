@@ -1,8 +1,8 @@
 """Saves the list of other nodes' workers when this agent stops, and restores the list at the next start.
 
-When all agents restart together, the workers keep serving, but the first agent to start has no peer to learn about them
-from. So the API call `workers` lists the saved workers as suspect until their nodes gossip again. Workers are listed in
-the same way when only their own node's agent restarts.
+When all agents restart together, the workers keep serving. But the first agent to come back has no peer that could tell
+it about those workers. So that agent lists the saved workers, in the state "suspect", until their nodes gossip again. A
+worker is shown in the same state when only the agent on its own node restarts.
 """
 
 from __future__ import annotations
@@ -41,11 +41,14 @@ class SavedWorkers:
         self._nodes: dict[bytes, NodeRecord] = load_and_decode_state(state, _FILE, self._parse_saved_nodes) or {}
 
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
-        """Returns the workers in the cluster view, plus the saved workers of nodes not yet heard from."""
+        """Returns the cluster's workers, including those that were saved before this agent restarted.
+
+        A node's saved workers are included only until that node gossips its current workers.
+        """
         saved_nodes = [
             record for node_id, record in self._nodes.items() if not self._has_node_gossiped_its_workers(node_id)
         ]
-        # Discard the saved nodes for good once they contribute no more workers.
+        # Once every saved worker has expired or been superseded by gossip, drop the saved data.
         if not build_worker_listing(saved_nodes, None, now).workers:
             self._nodes = {}
             return list_workers(view, name, now)
@@ -56,7 +59,10 @@ class SavedWorkers:
         return member is not None and SectionKind.RUNTIMES in member.sections
 
     def save(self, view: View, now: float) -> None:
-        """Writes the workers of up to `_MAX_NODES` other nodes to the state directory. A failed write is ignored."""
+        """Saves the list of workers that run on other nodes, so that this agent still knows them after its restart.
+
+        At most `_MAX_NODES` nodes are included. An error in writing the file is ignored.
+        """
         if self._state is None:
             return
         node_ids = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
@@ -64,7 +70,7 @@ class SavedWorkers:
         rows = [
             [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()] for node in nodes
         ]
-        # Write an empty list only to replace an existing file.
+        # If there are no workers, do not create a file, but do overwrite an old file.
         if rows or self._state.has_file_or_change_log(_FILE):
             with contextlib.suppress(StateUnusable):
                 file_content = {"boot": self._clock.boot, "at": self._current_wall_clock_time(), "nodes": rows}
@@ -82,8 +88,8 @@ class SavedWorkers:
             bytes.fromhex(node_id): NodeRecord(
                 node_id=node_id,
                 name=name,
-                # Mark the node as having left. Its workers are then listed as suspect, and hidden once the time allowed
-                # for a restart has passed.
+                # Treat the node like one whose agent has stopped for a restart. Its workers are then listed as suspect
+                # for a grace period, and hidden afterwards.
                 state=NodeState.LEFT,
                 since=trio.current_time(),
                 **attrs.asdict(RuntimesPayload.decode(bytes.fromhex(runtimes_hex)), recurse=False),

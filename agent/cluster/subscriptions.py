@@ -31,25 +31,25 @@ MAX_QUEUED_EVENTS = 512
 # until a client watches.
 MAX_BACKLOG_EVENTS = 512
 
-# Maximum number of digits parsed from the revision in a resume token. A client could otherwise send a number that is
-# too long for `int`.
+# A client resumes a watch with a token that contains an event number. At most this many digits of that number are
+# parsed, because `int` refuses extremely long numbers.
 _MAX_REVISION_DIGITS = 18
 
 # The event kind for new load and memory measurements. Only subscribers that ask for these events get them, because
 # every node takes measurements once a second.
 VITALS = "vitals"
 
-# Queued events of these kinds are never merged. "joined", "replaced" and "forgotten" mark the start or end of a node's
-# agent, and a program that restarts lost work must see every such event. "name-conflict" and "claim-lost" name a
-# different node or claim each time.
+# A slow subscriber normally gets only the latest event of each kind for a node. These kinds are exempt. "joined",
+# "replaced" and "forgotten" mark the start or end of an agent, and a program that restarts lost work must see each one.
+# Each "name-conflict" or "claim-lost" event is about a different node or claim.
 _NEVER_MERGED_KINDS = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
 
 # Events of these kinds occur many times a second in a busy cluster. A subscriber that watches a single service gets
 # such an event only if the event affects that service.
 _FREQUENT_KINDS = frozenset({"claims", "runtimes", "load", "history", "engines"})
 
-# The name and lower bound of each band of CPU load, in percent of the usable CPUs. A load of 100 means one running task
-# for each CPU.
+# CPU load is classified into three bands. Each entry has a band's name and its lower bound in percent. 100 percent
+# means one running task for each usable CPU.
 _LOAD_BANDS = (("full", 100), ("busy", 50), ("light", 0))
 # A node drops to a lower load band only when its load is more than this many percentage points below its current band.
 # Without this hysteresis, a load near a boundary would change the band at each measurement.
@@ -102,9 +102,13 @@ def changed_runtime_names(before: NodeRecord | None, after: NodeRecord) -> tuple
 
 
 def changed_service_names(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
-    """Returns the names of the services for which a node has published, changed or withdrawn an entry.
+    """Returns the names of the services that are affected by the differences between two records of a node.
 
-    An entry is a worker, a supervisor, or a proxy's status report, such as demand for a service or a failing worker.
+    A service is affected if the node has added, changed or removed one of these:
+
+    - a worker of the service;
+    - the process that manages the service's workers (its supervisor);
+    - a proxy's report about the service, such as its demand or a failing worker.
     """
     old_lists = ((),) * 4 if before is None else (before.runtimes, before.starting, before.supervisors, before.avoiding)
     new_lists = (after.runtimes, after.starting, after.supervisors, after.avoiding)
@@ -185,10 +189,12 @@ class Subscription:
             return
         # Drop the node's queued load measurements, because this event carries newer data about the node.
         self._vitals_by_node.pop(event.node_id, None)
-        # Events with the same queue key are merged. The revision is unique, so using it as the key prevents merging.
+        # A new event replaces a queued event with the same key. For events that must not be replaced, use the event's
+        # unique sequence number (`revision`) as the key.
         queue_key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
         replaced_event = self._queue.pop(queue_key, None)
-        # Carry over the replaced event's list of changed labels or runtimes.
+        # The new event replaces the older event, so it must also list the labels or runtimes that the older event
+        # reported as changed.
         if replaced_event is not None and replaced_event.keys:
             event = attrs.evolve(event, keys=tuple(sorted({*replaced_event.keys, *event.keys})))
         if len(self._queue) >= self._limit:
@@ -217,8 +223,9 @@ class Subscription:
             self._last_read_revision = event.revision
             return event
         if self._vitals_by_node:
-            # Give a load measurement event the revision of the last event that was read. Measurements are delivered
-            # last, so their own revision may be old, and a client that resumed from it would receive events twice.
+            # A client resumes a lost connection from the sequence number (`revision`) of its last event. Load
+            # measurements are delivered after all other events, so their own number may be old, and the client would
+            # get events twice. Give them the number of the last event that was read instead.
             return attrs.evolve(self._vitals_by_node.popitem(last=False)[1], revision=self._last_read_revision)
         return None
 
@@ -255,9 +262,9 @@ class Subscriptions:
         return f"{self._boot}-{revision}"
 
     def count_unpublished_event(self, kind: str) -> None:
-        """Advances the revision for a change that is not published as an event.
+        """Counts a cluster change for which no event is sent.
 
-        The revision must reflect the changes of the cluster view even while there are no subscribers.
+        The change counter `revision` must advance even while there are no subscribers. Load measurements do not count.
         """
         if kind != VITALS:
             self.revision += 1
@@ -324,7 +331,7 @@ class Subscriptions:
 
 
 class LoadBandTracker:
-    """Tracks each node's band of CPU load (light, busy or full), so that only a change of band causes an event."""
+    """Classifies each node's CPU load as light, busy or full, and detects when a node moves to another such band."""
 
     def __init__(self) -> None:
         self._band_floor_by_node: dict[str, int] = {}

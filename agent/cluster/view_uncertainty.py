@@ -26,12 +26,13 @@ class ViewUncertainty(enum.Enum):
     JOINING = enum.auto()
     """The agent has just started, and no seed or known peer has answered yet.
 
-    In this state, no placement query is answered with "infeasible".
+    Suitable nodes may still appear, so the agent never answers that no node could run a piece of work ("infeasible").
     """
     UNJOINED = enum.auto()
     """The agent's startup period is over, and still no seed has answered.
 
-    Placement queries may be answered with "infeasible" again, because a cluster's first node may stay alone for good.
+    The agent may be the cluster's only node for good. So it may now answer that no node could run a piece of work
+    ("infeasible").
     """
     OUTDATED = enum.auto()
     """The view is a client's in-memory copy, and the client has lost contact with its agent."""
@@ -50,14 +51,20 @@ def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertain
 
 
 def warnings_if_empty_before_join(seconds_without_join: float | None, rows: Sized) -> list[str]:
-    """Returns a list with one warning if `rows` is empty and the agent has not joined its cluster; otherwise []."""
+    """Returns a warning that an empty query result (`rows`) may be due to the agent not having joined its cluster.
+
+    Returns [] if the result is not empty, or if the agent is not waiting to join (`seconds_without_join` is None).
+    """
     if seconds_without_join is None or len(rows):
         return []
     return [NOT_JOINED_WARNING]
 
 
 def add_not_joined_hint(error: ShoalError, uncertainty: ViewUncertainty | None, call: str = "") -> None:
-    """Adds to the error's hint that the agent has not joined its cluster, if that may have caused the error."""
+    """Adds the hint "this agent has not joined its cluster" to an error, if that may be the error's cause.
+
+    For example, a node name may be unknown only because the agent has not met the other nodes yet.
+    """
     if uncertainty not in (ViewUncertainty.JOINING, ViewUncertainty.UNJOINED):
         return
     has_wait_timed_out = call == "wait" and isinstance(error, DeadlinePassed)

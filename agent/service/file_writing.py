@@ -1,6 +1,7 @@
-"""Writes the files and directories of `shoal init` and `shoal system install`, with modes that ignore the umask.
+"""Writes the files and directories of `shoal init` and `shoal system install` with explicit permissions.
 
-With umask 077, the service could not read its configuration. With umask 0, every user could replace the configuration.
+The caller's umask must not apply. With umask 077, the service could not read its configuration. With umask 0, every
+user could replace the configuration.
 """
 
 import os

@@ -42,15 +42,17 @@ _COMMANDS_AFTER_INSTALL = (
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
     _RELOAD,
 )
-# The installer runs this command itself. After an upgrade, shoal-shutdown.service may be active without having started
-# shoal-stay-up.target.
+# Starts the systemd target that keeps disks and networks up while jobs save their state at a shutdown. Normally
+# shoal-shutdown.service starts this target. After an upgrade, that service may already be running without the target,
+# so the installer starts the target directly.
 _START_STAY_UP_TARGET = ("systemctl", "start", "--job-mode=ignore-dependencies", STAY_UP_TARGET)
-# The installer runs this command itself. An agent that was started before shoal-shutdown.service was available would
-# otherwise start that unit only when the agent restarts.
+# Starts the systemd unit that lets jobs save their state at a shutdown. Normally the unit starts together with the
+# agent. If the unit is installed while the agent is running, the installer must start it, or it would stay inactive
+# until the agent restarts.
 _START_SHUTDOWN_UNIT = ("systemctl", "start", "--no-block", SHUTDOWN_UNIT)
-# Adds the user `shoal` to the group `kvm`. A node gets the label `kvm` only if its agent can open /dev/kvm, which most
-# systems allow only to that group. This is not a line in shoal.sysusers, because such a line would create the group
-# where it is missing.
+# Adds the user `shoal` to the group `kvm`. The agent advertises KVM support only if it can open /dev/kvm, which usually
+# requires that group. A line in shoal's sysusers.d file would do the same, but would also create the group on machines
+# that lack it.
 _JOIN_KVM_GROUP = ("systemd-sysusers", "--inline", "m shoal kvm")
 _COMMANDS_BEFORE_REMOVAL = (("systemctl", "disable", "--now", "shoal-online.service", "shoal.socket", "shoal.service"),)
 
@@ -80,7 +82,10 @@ class Installer:
 
     @_suggest_sudo_on_permission_error()
     def was_installed_agent_only(self) -> bool:
-        """Returns True if the last installation used --agent-only, even if its package has since been removed."""
+        """Returns True if shoal was last installed with --agent-only, even if its package has since been removed.
+
+        That option omits the systemd units that let jobs save their state at a shutdown.
+        """
         unit = _read_if_exists(self._root / LOCAL_PATHS.units / "shoal.service") or b""
         return AGENT_ONLY_LINE.encode() in unit or all(map(_is_link_to_dev_null, self._job_shutdown_paths))
 
@@ -149,7 +154,10 @@ class Installer:
 
     @_suggest_sudo_on_permission_error()
     def unmask_job_shutdown_files(self) -> None:
-        """Enables the packaged systemd units and drop-ins that let jobs save their state at a shutdown, if masked."""
+        """Unmasks and starts the packaged systemd units that let jobs save their state at a shutdown.
+
+        Their drop-ins are unmasked too. Does nothing if no file is masked.
+        """
         if not (self._root / PACKAGE_PATHS.units / SHUTDOWN_UNIT).exists():
             raise Refused("this package has no files for jobs", hint="install one that was built without --agent-only")
         if masks := list(filter(_is_link_to_dev_null, self._job_shutdown_paths)):
@@ -218,21 +226,21 @@ def _group_exists(name: str) -> bool:
 
 def check_service_user_can_run(program: Path) -> None:
     """Raises Refused if the service's user cannot run `program`, or the interpreter in the program's #! line."""
-    _check_world_accessible(program, program, "install shoal where all users can read it, such as in /opt/shoal")
+    _raise_unless_world_executable(program, program, "install shoal where all users can read it, such as in /opt/shoal")
     with program.open("rb") as file:
         first_line = file.readline(_MAX_SHEBANG_BYTES)
     if first_line.startswith(b"#!") and (words := first_line[2:].split()):
         hint = "make /opt/shoal with a Python that all users can run, as docs/start/install.md shows"
-        _check_world_accessible(program, Path(os.fsdecode(words[0])), hint)
-    # If the program is in this Python's environment, check the base installation too. Even a copied interpreter reads
-    # its standard library from there.
+        _raise_unless_world_executable(program, Path(os.fsdecode(words[0])), hint)
+    # If the program is in the current virtual environment, also check the Python installation that the environment was
+    # made from. The environment's interpreter loads its standard library from there, even if the interpreter is a copy.
     if program.parent == Path(sys.executable).parent:
-        _check_world_accessible(
+        _raise_unless_world_executable(
             program, Path(sys.base_prefix), "use a Python that all users can read; see docs/start/install.md"
         )
 
 
-def _check_world_accessible(program: Path, required_path: Path, hint: str) -> None:
+def _raise_unless_world_executable(program: Path, required_path: Path, hint: str) -> None:
     """Raises Refused unless all users have execute permission on `required_path` and every directory above it."""
     for path in (*reversed(required_path.parents), *reversed(required_path.resolve().parents), required_path.resolve()):
         if not path.stat().st_mode & stat.S_IXOTH:

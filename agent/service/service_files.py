@@ -18,10 +18,11 @@ _PATH_SEARCH_COMMAND = "/usr/bin/env shoal "
 _QUEUE_UNIT = "shoal-queue.service"
 SHUTDOWN_UNIT = "shoal-shutdown.service"
 STAY_UP_TARGET = "shoal-stay-up.target"
-# The template of a systemd drop-in that keeps logins, VPNs or mounts up while jobs save their state at a shutdown. A
-# drop-in is needed because After= would have to name every single login, interface or disk. Units whose start may never
-# finish are ordered before shoal-stay-up.target, and not directly before the shutdown unit.
+# The template of a systemd drop-in that keeps logins, VPNs or mounts up while jobs save their state at a shutdown. One
+# drop-in covers all units of a kind, whereas After= would have to name each login, interface or disk.
 _DROP_IN_TEMPLATE = "# At a shutdown, shoal's jobs save before {} stop.\n[Unit]\nBefore={}\n"
+# A VPN or a mount may never finish starting. If it were ordered directly before the shutdown unit, it would then keep
+# that unit from starting. So VPNs and mounts are ordered before a separate target.
 DROP_INS = {
     "session-.scope.d": _DROP_IN_TEMPLATE.format("the logins", SHUTDOWN_UNIT),
     "user@.service.d": _DROP_IN_TEMPLATE.format("the logins", SHUTDOWN_UNIT),
@@ -31,8 +32,9 @@ DROP_INS = {
 # The files whose only purpose is to let jobs save their state at a shutdown, relative to the systemd unit directory.
 # The option --agent-only leaves these files out.
 JOB_SHUTDOWN_FILES = (SHUTDOWN_UNIT, STAY_UP_TARGET, *(f"{folder}/shoal.conf" for folder in DROP_INS))
-# This line in shoal.service records that the installation used --agent-only, so never reword it. The absence of the job
-# shutdown files would not prove that choice, because releases before shoal 0.12.0 had no such files.
+# This comment in shoal.service records that the installation used --agent-only. Later installations search for the
+# exact text, so never reword it. Looking for the files that --agent-only omits would not work, because releases before
+# shoal 0.12.0 did not have those files either.
 AGENT_ONLY_LINE = "# Installed with --agent-only. Later installations keep that, unless you pass --with-jobs.\n"
 
 
@@ -119,9 +121,11 @@ def build_service_files(
 def select_files_for_agent_only_install(
     files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_PATHS
 ) -> list[ServiceFile]:
-    """Returns the files to install with the option --agent-only, which leaves other systemd units untouched.
+    """Returns the files to install with the option --agent-only.
 
-    The units and drop-ins that let jobs save their state at a shutdown are left out.
+    That option omits the systemd units and drop-ins that let jobs save their state at a shutdown, so that the
+    installation does not affect other units. shoal.service loses its dependency on the shutdown unit, and gains a
+    comment that records the option.
     """
     left_out = {f"{paths.units}/{name}" for name in JOB_SHUTDOWN_FILES}
     kept: list[ServiceFile] = []
