@@ -76,14 +76,7 @@ class AbsentPeerSearch:
         while not self._own_address_changed.is_set():
             alive_addresses = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
             absent_peers = self._select_peers_to_ping(own_address)
-
-            # Every node runs this search, so a large cluster could flood an absent peer's address. To avoid that, skip
-            # the round at random, so that only a few nodes send pings in each round.
-            is_taking_part = random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND
-            if is_taking_part:
-                for row, address in absent_peers:
-                    if row.address != own_address and row.address not in alive_addresses:
-                        self._ping_with_each_cluster_key(row, address)
+            self._maybe_ping_last_known_addresses(absent_peers, own_address, alive_addresses)
 
             # If this machine and a peer have both changed their addresses, only a DNS lookup can bring them together.
             # So while this node is alone, also ping by host name, in rounds 1, 2, 4, 8 and so on. Do this only for
@@ -98,6 +91,18 @@ class AbsentPeerSearch:
             with trio.move_on_after(pause):
                 await self._own_address_changed.wait()
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+
+    def _maybe_ping_last_known_addresses(
+        self, absent_peers: list[tuple[PeerRow, Address]], own_address: str, alive_addresses: set[str]
+    ) -> None:
+        """Pings each absent peer at its last address, unless this node or a live peer now has that address."""
+        # Every node runs this search, so a large cluster could flood an absent peer's address. To avoid that, skip
+        # the round at random, so that only a few nodes send pings in each round.
+        is_taking_part = random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND
+        if is_taking_part:
+            for row, address in absent_peers:
+                if row.address != own_address and row.address not in alive_addresses:
+                    self._ping_with_each_cluster_key(row, address)
 
     def _select_peers_to_ping(self, own_address: str) -> list[tuple[PeerRow, Address]]:
         """Returns the absent peers that this agent should ping, with their last addresses, most recently lost first."""

@@ -109,6 +109,7 @@ class Installer:
             self._stop_job_shutdown_units(installed_shutdown_files)
             self._remove_files(installed_shutdown_files)
         else:
+            # Activate the units that let jobs save their state at a shutdown, without waiting for an agent restart.
             commands.append(_START_STAY_UP_TARGET)
             if was_agent_only:
                 commands.append(_START_SHUTDOWN_UNIT)
@@ -136,6 +137,7 @@ class Installer:
         The files are masked with links to /dev/null and not deleted, because a package upgrade would restore deleted
         files.
         """
+        # A mask would replace an administrator's own file at the same path, so refuse if there is such a file.
         overrides = [
             path for path in self._job_shutdown_paths if os.path.lexists(path) and not _is_link_to_dev_null(path)
         ]
