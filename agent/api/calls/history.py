@@ -52,16 +52,16 @@ async def observe(request: Request) -> Answer:
 
     A successful run also deletes the node's recorded failures for the task's workload class.
     """
-    return _record_run(request, for_caller_only=False)
+    return _record_task_run(request, for_caller_only=False)
 
 
 @command(*_RUN_ARGUMENTS, level=Level.WRITE)
 async def observe_own(request: Request) -> Answer:
     """Records a run as `observe` does, but only for the later placements of the calling user. Deletes no failures."""
-    return _record_run(request, for_caller_only=True)
+    return _record_task_run(request, for_caller_only=True)
 
 
-def _record_run(request: Request, *, for_caller_only: bool) -> Answer:
+def _record_task_run(request: Request, *, for_caller_only: bool) -> Answer:
     """Records one run of a task, and returns the response to `observe` or `observe_own`.
 
     With `for_caller_only`, the run affects only the calling user's placements, and deletes no recorded failures.
@@ -70,7 +70,7 @@ def _record_run(request: Request, *, for_caller_only: bool) -> Answer:
     node = find_node(agent.view, arguments["node"])
     measures = {name: arguments[name] for name in _MEASUREMENT_NAMES if arguments[name] is not None}
     scope = recording_scope(node.node_id, arguments["task"])
-    _validate_scope_names(scope)
+    _validate_names_in_history_key(scope)
     if for_caller_only:
         scope = per_user_scope(scope, user_name_for_uid(request.caller.uid))
     run = Observation(scope=scope, observed_at=agent.unix_time(), uid=request.caller.uid, **measures)
@@ -100,7 +100,7 @@ async def fail(request: Request) -> Answer:
     detailed_scope = attrs.evolve(
         class_scope, tool=arguments["tool"], backend=arguments["backend"], surface=arguments["surface"]
     )
-    _validate_scope_names(detailed_scope)
+    _validate_names_in_history_key(detailed_scope)
     if detailed_scope != class_scope:
         agent.histories.fail(detailed_scope, arguments["failure"], unix_now, request.caller.uid)
     record = agent.histories.fail(class_scope, arguments["failure"], unix_now, request.caller.uid)
@@ -163,7 +163,7 @@ def _format_failure_entry(record: FailureRecord, agent: AgentHandle) -> dict[str
         "active": record.is_active(unix_now),
         "age_s": int(record.age(unix_now)),
         "for_s": max(0, int(record.expires_at - unix_now)),
-        **_recorded_by_fields(record, agent),
+        **_describe_recording_node_and_user(record, agent),
     }
 
 
@@ -173,18 +173,21 @@ def _format_run_entry(run: Observation, agent: AgentHandle) -> dict[str, Any]:
         "observed_at": int(run.observed_at + agent.wall_clock_offset),
         "name": _node_name_or_empty(agent.view, run.scope.node),
         "age_s": max(0, int(agent.unix_time() - run.observed_at)),
-        **_recorded_by_fields(run, agent),
+        **_describe_recording_node_and_user(run, agent),
     }
 
 
-def _recorded_by_fields(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, Any]:
+def _describe_recording_node_and_user(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, Any]:
     """Returns the response fields that say which node and user recorded a run or failure."""
     node_id = record.recorded_by or agent.node_id
     return {"recorded_by": node_id, "recorded_by_name": _node_name_or_empty(agent.view, node_id), "uid": record.uid}
 
 
 def _clock_skew_warning_fields(agent: AgentHandle) -> Answer:
-    """Returns a warning if this machine's wall clock is wrong, because history times are shown in wall-clock time."""
+    """Returns the response field `warnings`, which says whether this machine's clock is wrong.
+
+    The history shows timestamps by this machine's clock, so a wrong clock makes them misleading.
+    """
     return {"warnings": [agent.clock_skew_warning] if agent.clock_skew_warning else []}
 
 
@@ -193,8 +196,8 @@ def _node_name_or_empty(view: View, node_id: str) -> str:
     return "" if record is None else record.name
 
 
-def _validate_scope_names(scope: ObservationScope | FailureScope) -> None:
-    """Raises BadArgument if a name in the key of a history record is too long or has control characters."""
+def _validate_names_in_history_key(scope: ObservationScope | FailureScope) -> None:
+    """Raises BadArgument if a name to be stored with a run or failure is too long or has control characters."""
     for name, value in attrs.asdict(scope).items():
         if (size := len(value.encode("utf-8", "replace"))) > _MAX_NAME_BYTES:
             raise bad_argument_error(

@@ -18,16 +18,17 @@ from ...errors import ShoalError
 from ...reserving.node_client import NODE_TIMEOUT_SECONDS, run_concurrently
 from ..registry import Request
 
-# Maximum number of nodes to ask for their GPUs. Nodes that share a host address with another node are asked first.
+# Maximum number of nodes to ask in the search for GPUs that two nodes offer. Nodes that share an IP address are asked
+# first.
 _MAX_NODES_TO_ASK = 128
 
 
 async def collect_facts_with_duplicate_gpus(
     request: Request, collect_facts: Callable[[], Awaitable[DoctorFacts]]
 ) -> DoctorFacts:
-    """Returns the result of `collect_facts`, extended with the GPUs that more than one node offers.
+    """Calls `collect_facts` to gather data for `shoal doctor`, and adds the GPUs that more than one node offers.
 
-    The two checks run concurrently, because an unresponsive node delays each of them.
+    Both steps contact other nodes. They run concurrently, so that an unresponsive node causes only one delay.
     """
     nodes_by_gpu_uuid: dict[str, list[str]] = {}
 

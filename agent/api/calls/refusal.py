@@ -1,7 +1,7 @@
 """Builds two parts of the response with which `reserve` refuses a request.
 
-The first part is the one-line summary of the refusal. The second part applies to a group of claims whose nodes must
-share a label's value (the option `same`). It lists the free capacity for each value, for example for each rack.
+The first part is the one-line summary of the refusal. The second part is for a request whose claims must all be in one
+place, such as one rack (the option `same`). It lists how many claims would fit in each rack.
 """
 
 from __future__ import annotations
@@ -42,10 +42,9 @@ _NON_CAPACITY_REASONS = frozenset(
 def format_refusal_reason(
     decision: Decision, outcome: ReserveOutcome, verdict: Verdict, view: View, named_node: tuple[str, str] | None
 ) -> str:
-    """Returns the first line of a refusal, which summarises the problem and says why the closest node does not fit.
+    """Returns one line that says why a reservation was refused, and what the most nearly suitable node lacks.
 
-    `named_node` is None unless the request asks for one specific node. It then holds the node's name, as the caller
-    wrote it, and the node's id.
+    If the caller asked for a specific node, `named_node` holds the name that the caller typed, and the node's id.
     """
     task = decision.situation.task
     demand_text = str(task.demand) if task.model is None and task.demand else "what the task needs"
@@ -73,21 +72,24 @@ def format_refusal_reason(
     return f"{summary}; {cause}" if cause else summary
 
 
-def _exclusion_kinds_per_living_node(decision: Decision) -> list[list[ReasonKind]]:
-    """Returns, for each excluded node that is still alive, the kinds of the reasons for its exclusion."""
+def _list_rejection_reasons_per_live_node(decision: Decision) -> list[list[ReasonKind]]:
+    """Returns one list for each live node that the scheduler rejected, with the kinds of reason for the rejection."""
     excluded = decision.filtered.excluded
     return [[reason.kind for reason in reasons] for node, reasons in excluded if not node.state.is_gone]
 
 
 def _describe_incomplete_search(decision: Decision, outcome: ReserveOutcome, demand_text: str) -> str:
-    """Returns a message if the search for a node was incomplete; otherwise "".
+    """Returns the summary for a refusal after which some node may still have free capacity, or "" in other cases.
 
-    The search is incomplete if it gave up early, if a node has reached its maximum number of claims, or if a node did
-    not answer. Some node may then have enough capacity, so the message must not say that none has.
+    The usual summary, that no node has the resources, could be false in these cases:
+
+    - The search gave up before it had asked every node.
+    - A node was rejected only because it has its maximum number of claims.
+    - A node did not respond.
     """
     if outcome.gave_up:
         return f"the search for {demand_text} gave up before it had asked every node{outcome.silent_nodes_text}"
-    if full := _exclusion_kinds_per_living_node(decision).count([ReasonKind.CLAIM_LIMIT]):
+    if full := _list_rejection_reasons_per_live_node(decision).count([ReasonKind.CLAIM_LIMIT]):
         return (
             f"no node can give {demand_text} now, with {pluralise(full, 'node')} at the limit of claims"
             f"{outcome.silent_nodes_text}"
@@ -113,7 +115,7 @@ def _summarise_why_no_node_fits(
     if node.state.is_gone:
         return "no living node is known to fit" if verdict is Verdict.UNKNOWN else "no living node fits"
     if (
-        all(ReasonKind.CONSTRAINT in kinds for kinds in _exclusion_kinds_per_living_node(decision))
+        all(ReasonKind.CONSTRAINT in kinds for kinds in _list_rejection_reasons_per_live_node(decision))
         and verdict is Verdict.INFEASIBLE
     ):
         return "no node meets the requirement"
@@ -123,11 +125,11 @@ def _summarise_why_no_node_fits(
 
 
 def add_free_capacity_per_label_value(nodes_by_label: Answer, decision: Decision, shape: GroupShape) -> Answer:
-    """Adds the free capacity to the part of an explanation that counts the nodes for each value of a label.
+    """Adds to an explanation how many of the requested claims would fit in each rack, zone or similar set of nodes.
 
-    The new field `copies` says how many of the requested claims fit now on the nodes with one value, such as one rack.
-    It is added only for the labels whose value all claims must share (`shape.same`). A count of nodes alone would
-    mislead, because one large node can hold more claims than several small nodes.
+    A request can demand that all its claims be on nodes with the same value of a label, such as `rack` (`shape.same`).
+    `nodes_by_label` counts only the nodes in each rack. That can mislead, because one large node may hold more claims
+    than several small nodes. So each rack also gets the field `copies`, the number of claims that fit there now.
     """
     if shape.copies == 1 or not shape.same:
         return nodes_by_label

@@ -45,4 +45,5 @@ def _import_call_handler(name: str) -> Call:
 
 
 def api_for(agent: AgentHandle) -> Api:
+    """Creates the API of an agent, with all calls registered. Each call's handler is imported on first use."""
     return Api(agent, _MODULE_BY_CLIENT_CALL, _import_call_handler, _MODULE_BY_AGENT_ONLY_CALL)

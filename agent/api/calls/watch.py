@@ -47,27 +47,28 @@ async def watch(request: Request, send: Send) -> None:
     workers or supervisors of the service with that name.
     """
     agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
-    # The events of a watch cannot carry warnings, so a mistake in the argument `labels` is only logged.
+    # This call logs any probable mistake in `labels`. The warnings that it returns are discarded, because watch events
+    # have no field for them.
     review_labels_argument(request.arguments["labels"])
     with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
         first_event = subscription.begin_watch(token, current_vitals_events(agent))
         if first_event == "resumed":
             await send({"event": first_event, "isolated": agent.view.isolated, "token": token})
         else:
-            await _send_snapshot(first_event, request, send)
-        await _send_changes(subscription, request, send)
+            await _send_all_nodes_snapshot(first_event, request, send)
+        await _stream_node_change_events(subscription, request, send)
 
 
 def current_vitals_events(agent: AgentHandle) -> Iterator[NodeEvent]:
-    """Returns an event with the current vitals (load and free memory) of each node, for a watch that resumes.
+    """Returns one event for each node with its current load and free memory, for a client that resumes a watch.
 
-    The agent does not keep the vitals events that a disconnected client has missed.
+    The agent keeps no history of these measurements, so it cannot replay the updates that the client has missed.
     """
     at = agent.unix_time() + agent.wall_clock_offset
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 
-async def _send_changes(subscription: Subscription, request: Request, send: Send) -> None:
+async def _stream_node_change_events(subscription: Subscription, request: Request, send: Send) -> None:
     """Sends the client an event for each change until the stream is cancelled.
 
     Sends a new snapshot if events were lost, and a bookmark after a quiet period if the client asked for bookmarks.
@@ -76,8 +77,8 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
         change = None
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
             change = await subscription.next_change()
-        # Check the queue again, because a change may have arrived together with the timeout. A bookmark's resume token
-        # must not skip that change.
+        # A change may have arrived just as the timeout expired, so check the queue again. Otherwise the bookmark sent
+        # below would tell the client that it has seen that change.
         change = change or subscription.pop_event()
         if change is None:
             agent = request.agent
@@ -86,12 +87,12 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
             )
         elif isinstance(change, EventsLost):
             request.api.increment_counter("resync")
-            await _send_snapshot("resync", request, send)
+            await _send_all_nodes_snapshot("resync", request, send)
         else:
             await send(_node_event_to_map(change, request))
 
 
-async def _send_snapshot(event: str, request: Request, send: Send) -> None:
+async def _send_all_nodes_snapshot(event: str, request: Request, send: Send) -> None:
     # Read the cluster state once, so that all parts of the snapshot are consistent. Changes that happen while the parts
     # are sent wait in the subscription's queue.
     view, token = request.agent.view, request.agent.subscriptions.resume_token
