@@ -53,14 +53,14 @@ async def _find_gpus_offered_twice(request: Request) -> dict[str, list[str]]:
     nodes = [
         node for node in request.agent.view if node.state.is_living and node.has_gpus and resource_stock_of(node).gpus
     ]
+    # Only a limited number of nodes is asked. Put nodes that share an IP address first, as the likeliest duplicates.
     node_count_by_host = Counter(map(_host_address_of, nodes))
     nodes.sort(key=lambda node: -node_count_by_host[_host_address_of(node)])
     node_names_by_uuid: defaultdict[str, list[str]] = defaultdict(list)
 
     async def collect_gpu_uuids(node: NodeRecord) -> None:
-        for gpu in (await request.api.coordinator.node_client.call_node(node.node_id, "gpus", {}, request.caller))[
-            "gpus"
-        ]:
+        reply = await request.api.coordinator.node_client.call_node(node.node_id, "gpus", {}, request.caller)
+        for gpu in reply["gpus"]:
             # Compare only NVIDIA UUIDs. Other GPU ids, such as PCI addresses, repeat on many machines.
             if (gpu["id"] or "").startswith(("GPU-", "MIG-")) and gpu["state"] != "reserved":
                 node_names_by_uuid[gpu["id"]].append(node.name)

@@ -55,21 +55,31 @@ def format_refusal_reason(
             state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
             return f"{typed_name if node is None else node.name} {state}, and cannot give {demand_text}"
 
-    # Prefer the reason that a node itself gave for refusing, because the gossiped data may be out of date.
-    stated_reasons = (
-        f"{node.name}: {reason}" for node, reason in outcome.refusals if named_node or node.name not in outcome.silent
-    )
-    cause = next(stated_reasons, "")
-    closest = None if cause else closest_excluded_node(decision.filtered.excluded, decision.situation)
-    if closest:
-        closest_node, exclusion_reasons = closest
-        cause = f"{closest_node.name}: {reason_text(exclusion_reasons[0])}"
+    cause, closest = _describe_nearest_miss(decision, outcome, is_node_named=named_node is not None)
     if named_node is not None and cause:
         return cause
     summary = _describe_incomplete_search(decision, outcome, demand_text)
     if not summary:
         summary = _summarise_why_no_node_fits(decision, verdict, closest, demand_text)
     return f"{summary}; {cause}" if cause else summary
+
+
+def _describe_nearest_miss(
+    decision: Decision, outcome: ReserveOutcome, *, is_node_named: bool
+) -> tuple[str, ExcludedNode | None]:
+    """Returns the text "NODE: reason" for the node that came closest to granting the request, or "" if there is none.
+
+    If the reason was inferred from gossip, the second result is that node with all its reasons. Otherwise it is None.
+    """
+    # Prefer the reason that a node itself gave for refusing, because the gossiped data may be out of date.
+    for node, reason in outcome.refusals:
+        if is_node_named or node.name not in outcome.silent:
+            return f"{node.name}: {reason}", None
+    closest = closest_excluded_node(decision.filtered.excluded, decision.situation)
+    if not closest:
+        return "", closest
+    closest_node, exclusion_reasons = closest
+    return f"{closest_node.name}: {reason_text(exclusion_reasons[0])}", closest
 
 
 def _list_rejection_reasons_per_live_node(decision: Decision) -> list[list[ReasonKind]]:
