@@ -13,8 +13,8 @@ import time
 from tests.deadlines import PATIENCE
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-# These flags stop the browser from resolving host names, so it reaches only loopback. A request to any other host is
-# still recorded.
+# These command line flags run Chromium headless. They also block DNS, so the browser reaches only 127.0.0.1. A test
+# still sees each attempt to reach another host, in the list of requested URLs.
 FLAGS = (
     "--headless=new",
     "--no-sandbox",
@@ -64,8 +64,8 @@ class Browser:
         """Starts the browser process, with one pipe for DevTools commands and one pipe for its responses."""
         command_reader, self._commands = os.pipe()
         self._answers, answer_writer = os.pipe()
-        # Duplicate the browser's pipe ends to descriptors from 10 up, so that moving them to 3 and 4 overwrites
-        # neither.
+        # Chromium expects its two pipes as file descriptors 3 and 4. Copy both pipes to descriptors of 10 or more
+        # first, so that moving one pipe into place cannot overwrite the other pipe.
         child_fds = [fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (command_reader, answer_writer)]
         chromium_command = [CHROMIUM, *FLAGS, f"--user-data-dir={self._profile}", "about:blank"]
         self._process = subprocess.Popen(

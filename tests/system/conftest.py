@@ -46,8 +46,9 @@ FORKING_FOLDERS = ("cluster", "compat", "embedding", "hostile", "jobs", "network
 # These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
 # installs.
 NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
-# These fixtures take up to a minute to build, so the tests that use one of them run in the same pytest-xdist worker.
-# `debian_package` is listed first and so takes priority, because two builds at the same time would collide in build/.
+# These fixtures take up to a minute to build, so tests that share one run in the same pytest-xdist worker. A test that
+# uses several is grouped by the first in this list. `debian_package` comes first, because two workers that built the
+# package at once would collide in build/.
 SLOW_SHARED_FIXTURES = ("debian_package", "debian_tree", "wheel")
 EXCLUDED_VARIABLE_PREFIXES = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
@@ -134,7 +135,8 @@ class AgentProcess:
         import releases
 
         if release == releases.TODAY:
-            # Use the `COMMAND` object itself, because `start` forks the agent only if it finds that very object.
+            # Assign the `COMMAND` constant itself, and not a copy. `start` checks it with `is` to decide whether it can
+            # use a fast fork.
             self.command = COMMAND
         else:
             module = "shoal.agent.cli" if release == "1004c0c" else "shoal.agent"
@@ -147,10 +149,12 @@ class AgentProcess:
         `ready()` waits until the agent responds. `client()` and the `shoal` fixture also wait for that.
         """
         arguments = ["run", "--config", str(self.config)]
-        # Forking a preloaded process is faster than starting Python. A fork can only run the current code with the
-        # default environment, and the only command prefix (`self.within`) that it can imitate is `ip netns exec`.
+        # Find the network namespace in which the agent must run, if any. A forked agent cannot be started through a
+        # command prefix such as `ip netns exec NAME`, so it has to enter the namespace itself.
         namespace = self.within[-1] if self.within[:-1] == ("ip", "netns", "exec") else None
         has_other_prefix = self.within and not namespace
+        # Fork a preloaded process if possible, which is faster than starting Python. A fork cannot run an older
+        # release, or use extra environment variables.
         if self.may_fork and self.command is COMMAND and not extra and not has_other_prefix:
             from forked_agent import ForkedAgent
 
@@ -195,7 +199,7 @@ class AgentProcess:
     def wait_for_start(self, within=PATIENCE):
         """Waits up to `within` seconds until the newly started agent responds or exits.
 
-        Later calls for the same process return at once, because a test may have paused the agent since.
+        Only the first call for each process waits. A test may pause the agent later, and a second wait would then hang.
         """
 
         def answers():
@@ -297,8 +301,8 @@ def wait_for_cluster(agents):
     def has_all_labels(agent):
         return all(row["labels"] is not None for row in agent.rows().values())
 
-    # Check the cluster twice. An agent imports modules when it first responds to a query, and on a busy machine that
-    # makes it miss a gossip probe. An agent that has already passed the first check may then suspect it briefly.
+    # Wait twice, because the first round of queries can itself disturb the cluster. An agent loads modules at its first
+    # query, and on a busy machine may miss a gossip probe meanwhile. Its peers then briefly suspect that it has failed.
     for _ in range(2):
         wait_until(
             lambda: all_report_states(agents, alive) and all(map(has_all_labels, agents)), f"a cluster of {list(alive)}"
@@ -360,10 +364,10 @@ def _take_port_range(lock):
 
 @pytest.fixture(scope="session")
 def free_port():
-    """Yields a function that returns a free loopback port, which no other test takes while its server restarts.
+    """Yields a function that returns a free loopback port. The port stays free while a test restarts its server.
 
-    The kernel assigns ephemeral ports from 32768 up, and could give such a port to another test's connection. So each
-    pytest process takes its ports from a range of its own below 32768.
+    Ports from 32768 up would not be safe, because the kernel may assign them to any outgoing connection. So each pytest
+    process reserves its own range of lower ports.
     """
 
     def free_port():
@@ -548,20 +552,20 @@ def throughout():
 
 
 def facts_of(agent):
-    """Returns an agent's member list by node name, with only the fields on which all agents agree after convergence."""
+    """Returns an agent's member list by node name, reduced to the fields that should be equal on all agents."""
     keys = ("node_id", "state", "addr", "generation", "incarnation")
     return {name: {key: row[key] for key in keys} for name, row in agent.rows().items()}
 
 
 @pytest.fixture
 def settled():
-    """Returns a function that waits until all agents have the same member list, unchanged for `seconds`.
+    """Returns a function `settled(agents, addresses, seconds)`, which waits for a stable cluster.
 
-    The list must have exactly the nodes in `addresses` (a map from node name to address), all alive. The function
-    returns that member list.
+    `addresses` maps the expected node names to their addresses. Every agent must list exactly these nodes as alive,
+    with no change for `seconds`. The function then returns the member list.
 
-    On a busy machine, an agent may miss a gossip probe and be suspected briefly. A suspicion restarts the wait, so
-    repeated suspicions end in a timeout. Any other change fails the test at once.
+    On a busy machine, gossip may briefly suspect a healthy node. That only restarts the wait, until the overall
+    timeout. Any other change fails the test at once.
     """
 
     def settled(agents, addresses, seconds=6):

@@ -133,12 +133,12 @@ def booted(tree, log, *options):
 
 @contextlib.contextmanager
 def _temporary_cgroup():
-    """Creates a child of this process's cgroup, and yields a command prefix that runs a command in that child.
+    """Creates a temporary cgroup for one container, and yields a command prefix that runs a command in that cgroup.
 
-    Each container needs its own cgroup. Otherwise its systemd would mistake the processes of a unit in another
-    container for its own. The cgroup is removed on exit.
+    If two containers shared a cgroup, each systemd would mistake the other container's services for its own.
     """
-    # Each line of /proc/self/cgroup has the form ID:CONTROLLERS:PATH. CONTROLLERS is empty for cgroup v2.
+    # Find this process's cgroups, under which the new cgroup is created. Each line of the file has the form
+    # ID:CONTROLLERS:PATH, where CONTROLLERS is empty for cgroup v2.
     own_paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
     has_cgroup_v1 = "name=systemd" in own_paths
     mount_names = {"": "unified", "name=systemd": "systemd"} if has_cgroup_v1 else {"": ""}

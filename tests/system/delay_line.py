@@ -11,8 +11,8 @@ import socket
 import sys
 import time
 
-# These constants are from packet(7). PACKET_VNET_HDR puts a virtio header before each frame, which preserves the
-# sender's request to offload the checksum to the network card.
+# These constants are from packet(7). With checksum offloading, a frame arrives without a finished checksum.
+# PACKET_VNET_HDR adds a header that says so, which keeps the frame valid when it is forwarded.
 ALL_PROTOCOLS, SOL_PACKET, PACKET_VNET_HDR = 3, 263, 15
 
 

@@ -55,10 +55,10 @@ def _compile_library(version):
 
 
 def _format_properties(owner, facts):
-    """Yields the properties in `facts` as lines of the form "OWNER.KEY VALUE", which `fake_nvidia.c` reads.
+    """Yields one device's properties (`facts`) as lines for the state file that the fake driver's C library reads.
 
-    `owner` identifies the device. It is 0 for the driver, and a GPU's index plus 1 for that GPU. For a MIG slice, it is
-    100 times the GPU's owner number plus the slice's index.
+    Each line has the form "OWNER.KEY VALUE". `owner` is the device's number: 0 is the driver itself, and 1, 2, ... are
+    the GPUs. The MIG slices of GPU 2, for example, are 200, 201, ...
     """
     for key, value in facts.items():
         if key == "mig":

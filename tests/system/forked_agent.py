@@ -15,8 +15,8 @@ from pathlib import Path
 from shoal.agent.cli import main
 
 FORKS = multiprocessing.get_context("forkserver")
-# Preload `api.calls.nodes` as well, which an agent would otherwise import at its first `members` call. On a busy
-# machine, that import takes so long that the agent misses a gossip probe.
+# Import the agent's modules once, in the fork server. The list includes a module that an agent normally imports lazily,
+# at its first `members` call. On a busy machine, that late import would make the agent miss a gossip probe.
 FORKS.set_forkserver_preload(["shoal.agent.cli.entry", "shoal.agent.daemon.process", "shoal.agent.api.calls.nodes"])
 
 CLONE_NEWNS = 0x20000

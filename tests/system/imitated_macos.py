@@ -53,9 +53,11 @@ def override_for_shoal(module, values):
         return property(get)
 
     members = {name: make_property(name) for name in values}
-    # Make the new class construct plain modules, because importlib creates modules by calling `type(sys)`.
+    # importlib creates modules by calling `type(sys)`. Once `sys` has this patched class, such a call must still return
+    # an ordinary module.
     members["__new__"] = lambda _, *arguments: types.ModuleType(*arguments)
-    # Define a `__getattr__` that only fails. Without this method, newer Python versions would bypass the properties.
+    # Newer Python versions would bypass the properties of a module class that has no `__getattr__`. So add a
+    # `__getattr__` that just raises AttributeError.
     members["__getattr__"] = lambda _, name: getattr(object(), name)
     module.__class__ = type("module", (types.ModuleType,), members)
 
@@ -78,7 +80,8 @@ def with_linux_paths_hidden(function):
         fail_if_missing_on_macos(path)
         return function(path, *rest, **more)
 
-    # Add the wrapper to the sets in which `os` lists the functions that accept `dir_fd` and similar arguments.
+    # Sets such as `os.supports_dir_fd` tell callers which functions accept certain arguments. Add the wrapper to each
+    # set that contains the original function.
     for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if function in abilities:
             abilities.add(call)

@@ -53,9 +53,10 @@ def marks_of(release):
 
 
 def facts_of(release, name):
-    """Returns the recorded interface of a shoal release, as a set of text lines.
+    """Returns a snapshot of a shoal release's public interface, as a set of lines, for compatibility tests.
 
-    `name` selects the file in tests/compat: "surface.txt" or "fields.txt".
+    `name` selects the snapshot: "surface.txt" (such as function signatures and commands) or "fields.txt" (output
+    fields).
     """
     return _apply_diffs(RELEASES[: RELEASES.index(release) + 1], name)
 
@@ -124,8 +125,8 @@ def unpacked(release):
         # Use tarfile's data filter if it is available. Python 3.11 has the filter only since 3.11.4.
         tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(draft / "shoal")
-    # Copy the files of agent/top_level into the package root. Since shoal 0.16.0, they are installed as the package
-    # `shoal` itself.
+    # Since shoal 0.16.0, installation puts the files of agent/top_level directly into the package `shoal`. Do the same
+    # here.
     for file in (draft / "shoal" / "agent" / "top_level").glob("*"):
         shutil.copy(file, draft / "shoal")
     try:

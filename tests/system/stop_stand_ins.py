@@ -55,9 +55,10 @@ def train(*modes):
     while not received_signals or "hangs" in modes:
         time.sleep(0 if "computes" in modes else 0.02)
 
-    # Pause before saving, so that a signal that shoal should not have sent has time to arrive.
+    # Pause before saving. If shoal wrongly sends a further signal, the signal then has time to arrive and be noticed.
     time.sleep(0.5)
-    # The test's `tee` process has written its pid to the file "reader".
+    # In the mode "tee", wait until the `tee` process that reads this program's output has exited. Its pid is in the
+    # file "reader".
     while "tee" in modes and Path(f"/proc/{int(Path('reader').read_text())}/fd/0").exists():
         time.sleep(0.02)
     # Write more than a pipe can buffer, so that the write completes only if some process reads the output.
@@ -239,8 +240,8 @@ class DockerRequest(socketserver.StreamRequestHandler):
             return exit_code(process)
         if verb == "kill":
             name = arguments[0].partition("--signal=")[2] or "KILL"
-            # Drop SIGSTKFLT unless the container was started with --init. Without --init, the command would be
-            # process 1, which ignores signals that it has no handler for.
+            # Imitate a real container. There, the command is process 1 unless Docker was given --init, and process 1
+            # ignores signals that it does not handle. SIGSTKFLT, which shoal uses to kill containers, is such a signal.
             if name != "STKFLT" or "--init" in flags:
                 process.send_signal(signal.Signals[f"SIG{name}"])
         return process.pid

@@ -23,9 +23,10 @@ KEYS = {
     "tokenizer.ggml.scores": [0.0] * len(TOKENS),
     "tokenizer.ggml.token_type": [UNKNOWN, CONTROL, CONTROL, *[BYTE] * 256, NORMAL],
 }
-# These matrices are all zero, so the model's single transformer block leaves the embeddings unchanged. In the output
-# matrix, only the row of the token "hello" is non-zero, so that token always wins.
+# These weight matrices of the model's single transformer block are all zero, so the block leaves its input unchanged.
 MATRICES = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
+# These are the model's weights. In the output matrix, only the row of the token "hello" is non-zero, so the model
+# always predicts that token.
 TENSORS = {
     "token_embd": [1.0] * WIDTH * len(TOKENS),
     "output": [0.0] * WIDTH * (len(TOKENS) - 1) + [1.0] * WIDTH,

@@ -1,14 +1,15 @@
-"""Checks that claims stay consistent when an agent that forwards claim calls, its clients, or both get SIGKILL.
+"""Tests that GPU claims stay consistent when processes get SIGKILL while a call is passing between two agents.
 
-Clients call one agent (the *forwarder*), which passes each call to the agent that has the GPUs (the *target*). A *step*
-is a point in the forwarding, such as "half-sent". The forwarder stores nothing, so only steps that the target or the
-client can observe matter. A *case* is a call and a step, such as "renew:half-sent".
+Clients send calls to a forwarding agent, which passes them to a target agent that has the GPUs. The test kills the
+forwarding agent, its clients, or both.
 
-Each case has its own client and GPU. The forwarder suspends each call at its step, so one kill hits all steps, whatever
-the timing. The target's clock is set forward, so the program never waits for a lease to expire.
+Each test case pauses one call at one step on its way. For example, "renew:half-sent" pauses a `renew` call when half of
+its bytes have been sent. Each case has its own client and GPU, and all cases are paused before the kill, so timing does
+not matter. The forwarding agent stores nothing, so only steps that the target or the client can tell apart are tested.
+The test sets the target's clock forward instead of waiting for leases to expire.
 
 `test_claims.py` runs `kill_forwarder.py CONFIG SOCKET TARGET_CONFIG TARGET_SOCKET`. Before each kill, the program
-prints the victims: "agent", "both" or "client". `kill_steps.py` does the same for an agent that grants claims itself.
+prints the victims: "agent", "both" or "client". `kill_steps.py` is the same test without forwarding.
 """
 
 import contextlib
@@ -33,20 +34,21 @@ CONFIG, FORWARDER, TARGET_CONFIG, TARGET = sys.argv[1:]
 TTL = 1000
 UNSENT = ("before-connect", "before-send", "half-sent")
 STEPS = (*UNSENT, "before-reply", "after-reply", "before-answer", "after-answer")
-# Each test case is named "CALL:STEP". The name is also the case's claim id, and its index in this list is the index of
-# the GPU that the case claims.
+# Each test case pauses one API call at one point. For example, "renew:half-sent" pauses a `renew` call halfway through
+# sending. Case number N claims GPU number N, and uses its own name as the claim id.
 CASES = [f"{name}:{at}" for name, at in itertools.product(("claim", "hold", "renew", "release"), STEPS)]
 FORK = multiprocessing.get_context("fork")
-# The forked processes share these two values. The array flags each call that has not yet reached the step at which it
-# will be suspended. The integer is the number of seconds added to the clock of the agent that has the GPUs.
-is_before_step, clock_offset = FORK.RawArray("b", len(CASES)), FORK.RawValue("i", 0)
+# This array in shared memory has one flag for each test case. A flag is cleared when that case's call has been paused.
+is_before_step = FORK.RawArray("b", len(CASES))
+# The test adds this many seconds to the GPU node's clock, so that leases expire without a real wait.
+clock_offset = FORK.RawValue("i", 0)
 current_case = contextvars.ContextVar("current", default="")
 
 
 async def suspend_at_step(name):
-    """Suspends the current call forever if its test case asks for an interruption at the point called `name`.
+    """Pauses the current API call forever, if `name` is the point at which its test case wants the call paused.
 
-    Each case is suspended only once, so a later call with the same claim id runs normally.
+    For example, the case "renew:half-sent" pauses at "half-sent". Each case pauses only once, so a retry runs normally.
     """
     case = current_case.get()
     if case.endswith(f":{name}") and is_before_step[CASES.index(case)]:
@@ -75,15 +77,17 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    """Runs the agent that forwards calls, patched so that each call hangs at the step that its claim id names.
+    """Runs an agent that forwards API calls to the agent at the address `seed`, but pauses them partway.
 
-    The claim ids look like "renew:half-sent". `seed` is the address of the agent that receives the forwarded calls.
+    The test wants to kill this agent in the middle of a call. Each call's claim id says where to pause: for example,
+    "renew:half-sent" pauses when half of the request has been sent.
     """
     original_ask = remote.RemoteCallSender.forward_call
     original_take_idle = ConnectionPool.take_idle_connection
 
     async def ask(agent, node, name, arguments, caller):
-        # Store the claim id in a context variable, from which the patched network functions learn where to hang.
+        # The claim id, such as "renew:half-sent", says where this call must pause. Put the id in a context variable, so
+        # that the patched network functions can read it.
         current_case.set(arguments.get("claim_id", ""))
         return await between_steps(original_ask, None, "before-answer")(agent, node, name, arguments, caller)
 
@@ -94,12 +98,13 @@ def run_forwarder(seed):
         await connection.send_all(frame[middle:])
 
     def take_idle(pool, route):
-        # A call that must hang before it connects gets no pooled connection, so it has to open a new one.
+        # One test case pauses the call just before it opens a connection. Pretend that the connection pool is empty in
+        # that case, so that the call really has to connect.
         return None if current_case.get().endswith(":before-connect") else original_take_idle(pool, route)
 
     remote.RemoteCallSender.forward_call = ask
     tcp._send_frame = send_in_halves
-    # Lengthen the timeout of forwarded calls, because each call hangs until all calls have reached their steps.
+    # Lengthen the timeout of forwarded calls, because the test keeps them paused for a while.
     remote.RESPONSE_TIMEOUT_SECONDS = 60
     ConnectionPool.take_idle_connection = take_idle
     tcp._open_tcp_connection = between_steps(tcp._open_tcp_connection, "before-connect")
@@ -182,18 +187,20 @@ def start_forwarder():
 
 
 def expected_lease_in_ttls(case, victims):
-    """Returns the lease that a test case's claim must have left after the kill, as a multiple of `TTL`.
+    """Predicts the remaining lease of a test case's claim, in units of `TTL`. Returns 0 if the claim must not exist.
 
-    0 means that the claim must not exist. `victims` says what was killed: "agent", "client", "both", or None before the
-    kill.
+    `case` names an API call and the point at which the test paused it, such as "renew:half-sent". `victims` says which
+    processes the test then killed: "agent" (the agent that forwards the call), "client" or "both". None means that
+    nothing has been killed yet.
     """
     name, step_name = case.split(":")
     if step_name in UNSENT:
-        # The call never arrived, so a claim exists only if the test made it beforehand, to be renewed or released.
+        # The call never reached the GPU node, so nothing has changed. Only the tests of `renew` and `release` begin
+        # with an existing claim.
         return int(name in ("renew", "release"))
     if victims == "client" and name in ("claim", "hold"):
-        # The forwarding agent is still alive, and at once releases the claims of dead clients. Only a plain `claim`
-        # whose response has reached the client survives.
+        # When a client dies, its agent releases the client's new claim at once. The exception is a `claim` call whose
+        # response the client had already received.
         return int(case == "claim:after-answer")
     return {"renew": 2, "release": 0}.get(name, 1)
 
@@ -207,10 +214,10 @@ def wait_for_expected_leases(victims):
 
 
 def start_calls_and_wait_for_steps():
-    """Starts a client for each test case, and returns the client processes by case.
+    """Starts one client process for each test case, and returns the processes by case name.
 
-    Returns only when each call has reached the step at which it is to be interrupted, and the agent with the GPUs has
-    executed every call that was sent to it.
+    Each client makes an API call that the test pauses partway. Waits until all calls are paused, and until the GPU node
+    has executed the calls that reached it.
     """
     for gpu, case in enumerate(CASES):
         if case.startswith(("renew", "release")):
@@ -223,10 +230,14 @@ def start_calls_and_wait_for_steps():
 
 
 def check_owners():
-    """Checks, shortly before the leases expire, that each GPU is granted to exactly one claim.
+    """Checks that killing processes has left no GPU with two owners.
 
-    If the original claim survived the kill, a competing claim must be denied, and a retry of the original must return
-    the same fencing token. Otherwise the competing claim must be granted, and the retry denied.
+    Sets the clock to shortly before the leases expire.
+
+    For each GPU, the test makes a competing claim, and then retries the interrupted claim:
+
+    - If the interrupted claim exists, the competitor must be denied. The retry must return the same fencing token.
+    - If it does not exist, the competitor must get the GPU. The retry must be denied.
     """
     held = fences()
     clock_offset.value += TTL - 300
@@ -245,7 +256,11 @@ def check_nothing_leaked():
 
 
 def main():
-    """Kills the forwarding agent, its clients or both in the middle of their calls, and checks the claims each time."""
+    """Tests that GPU claims stay consistent when processes are killed in the middle of API calls.
+
+    Clients call one agent, which forwards their calls to a second agent that has the GPUs. The first round kills the
+    forwarding agent, the second round kills that agent and the clients, and the third round kills only the clients.
+    """
     # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
     # its first collection.
     gc.freeze()
@@ -262,7 +277,8 @@ def main():
         if kills_clients:
             kill(*clients.values())
         else:
-            # Each client that was still waiting for a response must get an error, after which it exits with code 0.
+            # Only the agent was killed, so the clients that were waiting for a response must get an error. Wait for
+            # these clients to exit; code 0 means that they got the expected error.
             for case, client in clients.items():
                 if not case.endswith("after-answer"):
                     until(lambda client=client: client.exitcode, 0)

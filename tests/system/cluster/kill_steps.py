@@ -31,16 +31,20 @@ from shoal.agent.node.state.change_log import ChangeLog
 CONFIG, SOCKET, CALL, VICTIMS = sys.argv[1:]
 TTL = 1000
 FORK = multiprocessing.get_context("fork")
-# The forked processes share these three integers: the number of steps that the call has passed, the number of the step
-# at which the agent must stop, and the seconds added to the agent's clock.
-steps, stop_at, clock_offset = (FORK.RawValue("i", 0) for _ in range(3))
+# This shared counter says how many of the possible kill points the current API call has passed.
+steps = FORK.RawValue("i", 0)
+# The agent pauses itself at the kill point with this number, so that the test can kill it there.
+stop_at = FORK.RawValue("i", 0)
+# The test adds this many seconds to the agent's clock, so that leases expire without a real wait.
+clock_offset = FORK.RawValue("i", 0)
 stopped_at = FORK.RawArray("c", 200)
 
 
 def step(name):
-    """Counts one step of the call under test, and stops the agent with SIGSTOP if this is the step chosen for the kill.
+    """Marks a point in the agent's code at which the test may kill a process. `name` describes the point.
 
-    Counting begins just before the agent changes its table of claims.
+    The points are counted, starting just before the agent changes its table of claims. At the point whose number the
+    test has chosen, the agent pauses itself with SIGSTOP.
     """
     if steps.value < stop_at.value and (steps.value or name == "before the ledger"):
         steps.value += 1
@@ -70,7 +74,8 @@ def with_step_before_each_line(write):
         return trace if frame.f_code is write.__code__ else None
 
     def wrapped(*args, **keywords):
-        # Trace only writes of claims. The second argument is then a change log entry, or the file name "claims".
+        # The wrapped function also saves other state, so trace it only when it saves claims. Its second argument is
+        # then either a dict (one change to the claims) or the file name "claims".
         is_about_claims = isinstance(args[1], dict) or args[1] == "claims"
         sys.settrace(trace if is_about_claims else None)
         result = write(*args, **keywords)
@@ -84,8 +89,8 @@ def run_agent():
     """Runs an agent that is patched to stop at a chosen point of a call, and whose clock can be set forward."""
     for change in ("grant", "renew", "release"):
         setattr(ClaimLedger, change, between_steps(getattr(ClaimLedger, change), "the ledger"))
-    # For the call `hold`, disable the append-only change log, so that each change replaces the whole state file, as it
-    # does on a slow disk.
+    # The agent saves claims by appending to a log, or, on a slow disk, by rewriting the whole state file. Cover both
+    # methods: force the rewrite when testing `hold`, and use the log for the other calls.
     if CALL == "hold":
         directory.StateDirectory.append_change = lambda *_: False
         directory.write_json_atomically = with_step_before_each_line(directory.write_json_atomically)
@@ -99,12 +104,13 @@ def run_agent():
 
 
 def run_client():
-    """Makes the call under test in a client process. The process exits with code 1 if the call fails.
+    """Makes the API call under test, in a client process.
 
-    After a response, the process exits with code 0 if only the agent is to be killed, and otherwise waits to be killed.
+    The process exits with code 1 if the call fails. After a successful call, it waits to be killed. If this run kills
+    only the agent, it exits with code 0 instead of waiting.
     """
-    # Shorten the client's wait for the agent to restart. The agent is restarted only after this client has exited, so
-    # the wait cannot succeed.
+    # A client normally waits for a crashed agent to come back. This test restarts the agent only after the client has
+    # exited, so keep that wait short.
     blocking.RESTART_SECONDS = 0.1
     arguments = {"renew": {"ttl_s": 2 * TTL}, "release": {}}.get(CALL, {"gpus": [1], "ttl_s": TTL})
     with contextlib.suppress(ShoalError), Client(SOCKET, 60) as client, contextlib.ExitStack() as stack:
@@ -171,10 +177,10 @@ def kill_at_step(number, agent):
 
 
 def check_owners(is_answered):
-    """Checks, shortly before the lease expires, that the kill has not caused any GPU to be granted twice.
+    """Checks that no GPU has two owners after a kill. Sets the clock to shortly before the client's lease expires.
 
-    `is_answered` says whether the client got a response. If it did, its grant, renewal or release must still be in
-    effect. An uninvolved claim holds GPU 0, and the interrupted call was about the claim "mine" on GPU 1.
+    GPU 0 belongs to a claim that was not involved. GPU 1 is the subject of the interrupted API call. `is_answered` says
+    whether that call got a response; if so, its effect must have survived the kill.
     """
     if (CALL, VICTIMS) == ("hold", "client"):
         until(lambda: len(call("claims")["claims"]) == 1, "the end of the dead client's claim")
@@ -202,7 +208,10 @@ def check_nothing_leaked(earlier_fence):
 
 
 def main():
-    """Repeats the call with a kill at each successive step, and checks the claims after each kill."""
+    """Makes the same API call many times, and kills a process one step later in the call each time.
+
+    After each kill, checks that no GPU has been granted twice or leaked.
+    """
     # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
     # its first collection.
     gc.freeze()

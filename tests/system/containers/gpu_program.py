@@ -39,9 +39,9 @@ def train(*, saves):
 
 class Server(BaseHTTPRequestHandler):
     def do_GET(self):
-        """Responds with status 200. If the path is /prompt, then keeps the connection open and uses the CPU for 25 s.
+        """Imitates a model server's response: sends status 200, and for the path /prompt then computes for 25 s.
 
-        If the test has created the file gpu-N.hang, the server first hangs for an hour, and ignores SIGTERM.
+        A test can create the file gpu-N.hang to make the server hang for an hour and ignore SIGTERM.
         """
         if GPU.with_suffix(".hang").exists():
             GPU.with_suffix(".hang").unlink()
@@ -52,8 +52,8 @@ class Server(BaseHTTPRequestHandler):
         self.end_headers()
         if self.path == "/prompt":
             note("asked")
-            # Use the CPU, but send nothing, for 25 s. Before shoal stops a server, it waits for open requests, but
-            # gives up after 15 s with neither traffic nor CPU use. So only the CPU use keeps shoal waiting here.
+            # Compute for 25 s without sending anything. shoal lets requests finish before it stops a server, but gives
+            # up after 15 s of inactivity. This loop tests that CPU use counts as activity.
             until = time.monotonic() + 25
             while time.monotonic() < until:
                 sum(range(1_000_000))

@@ -37,8 +37,8 @@ class Machine:
 
     def __init__(self, agents, directory, stack):
         self._agents, self._stack = agents, stack
-        # Give the GPU a random UUID. Agents announce their GPUs to all other agents on the same host, including the
-        # agents of tests that run in parallel.
+        # Give the fake GPU a random UUID. Agents on one host tell each other which GPUs they manage, so a fixed UUID
+        # would make parallel tests appear to share one GPU.
         self.uuid = f"GPU-{uuid.uuid4()}"
         self.driver = FakeDriver(directory / "driver", gpu(self.uuid))
         key = directory / "key"

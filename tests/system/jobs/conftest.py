@@ -117,7 +117,7 @@ class Lab:
         return [claim for agent in (self.home, self.away) for claim in agent.call("claims")["claims"]]
 
     def keeps_gpus(self):
-        """Returns whether any GPU is being held back for waiting work, which `shoal gpus` shows as "kept"."""
+        """Returns whether the cluster is reserving any idle GPU for work that is waiting to start."""
         return any(gpu["state"] == "kept" for gpu in self.home.call("gpus")["gpus"])
 
     def clean(self):
@@ -193,7 +193,7 @@ def lab(shared_lab, eventually):
 
 @pytest.fixture(params=["home", "away"])
 def node(request):
-    """Runs a test once for each node that can run its job: "home" (as a local child process) and "away" (by ssh)."""
+    """Makes a test run twice: with its job on the local node ("home"), and on the node that is reached by ssh ("away")."""
     return request.param
 
 

@@ -45,10 +45,10 @@ echo up; cat; exit
 
 
 def _mount_commands_to_expose_python():
-    """Returns shell commands that let ordinary users reach Python and shoal inside a private directory, such as /root.
+    """Returns shell commands that make Python and shoal readable for the test's unprivileged users.
 
-    The commands bind-mount the needed directories under /run, cover the private directory with a public tmpfs, and
-    mount the needed directories back at their original paths.
+    Both may be installed under a private directory such as /root. The commands cover that directory with a public
+    tmpfs, and bind-mount only the needed subdirectories back into place, by way of /run.
     """
     needed = {Path(path).resolve() for path in (sys.base_prefix, sys.prefix, ROOT)}
     private_parents = {path: [up for up in path.parents if not up.stat().st_mode & stat.S_IXOTH] for path in needed}
@@ -63,16 +63,18 @@ def _mount_commands_to_expose_python():
 
 
 def _role_of_process(process):
-    """Returns which part of shoal a process is: "agent", "queue" (the job queue), "runner" or "keeper".
+    """Returns which part of shoal a process is, or the process name if it is none of these:
 
-    The job queue starts a runner on a node by ssh. The runner forks one keeper for each job, which holds the job's
-    claim and runs its command. For any other process, returns the process name.
+    - "agent": the node agent
+    - "queue": a user's job queue
+    - "runner": the process that the job queue starts on a node by ssh
+    - "keeper": a fork of the runner, which runs one job and holds that job's claim
     """
     arguments = process.cmdline()
     if "--run-queue" in arguments and arguments[0] != "/bin/sh":
         return "queue"
-    # A job's keeper process is forked from the runner, so both have the same command line. Only the keeper has replaced
-    # its standard input, the ssh connection, with /dev/null.
+    # Two kinds of process have the flag --runner: the one that ssh starts ("runner"), and its fork for each job
+    # ("keeper"). Tell them apart by their standard input, which is /dev/null only in the fork.
     if "--runner" in arguments:
         return "keeper" if Path(f"/proc/{process.pid}/fd/0").readlink() == Path(os.devnull) else "runner"
     return "agent" if "--no-detect" in arguments else process.name()
@@ -197,9 +199,9 @@ class Machine:
         return self.tasks(job, user)
 
     def processes(self, role=None):
-        """Returns this machine's processes that have the given role, or by default all processes of ann and bob.
+        """Returns processes of this simulated machine: by default, all processes of the test users ann and bob.
 
-        `role` is a part of shoal ("agent", "queue", "runner" or "keeper"), or a process name such as "ssh".
+        `role` selects by kind of process instead. It is a name such as "ssh" or "agent"; see `_role_of_process`.
         """
         pid_namespace = Path(f"/proc/{self._first.pid}/ns/pid").readlink()
         matching = []

@@ -119,11 +119,13 @@ def hosts(on_host, joined):
 
 @pytest.fixture
 def check_actors(eventually):
-    """Returns a function that checks the guarantees of shoal's `create_actor`, which are the same for all runtimes.
+    """Returns a function that tests shoal's `create_actor` with one actor framework, such as Ray or Thespian.
 
-    The function's argument `evaluate` evaluates an expression in a test program. That program must define
-    `create(name, **resources)`, `end(name)` and `where(name)`. `where` returns the actor's pid, and the node and GPUs
-    that the actor's constructor saw. Each actor must start a `sleep` process in a new session.
+    The function drives a separate program that uses the framework. That program must define:
+
+    - `create(name, **resources)`, which creates an actor. The actor must start a `sleep` process in a new session.
+    - `end(name)`, which stops the actor.
+    - `where(name)`, which returns the actor's pid, and the node and GPUs that its constructor saw.
     """
 
     def is_gone(pid):
@@ -156,13 +158,13 @@ def check_actors(eventually):
         child_pids = [pid_of_sleep_child(pid) for pid, *_ in (a, b)]
         assert evaluate("create('c', gpus=1)").startswith("NotReserved: ")
 
-        # Ending an actor releases its claim, and kills only that actor's child process.
+        # Stop the actor "a". That must release its claim and kill its child process, without affecting the actor "b".
         assert evaluate("end('a')") is None
-        # The claim must be released within 20 s, which is sooner than its lease would expire.
+        # The claim has a lease of 30 s. Wait only 20 s, so that mere expiry of the lease cannot pass for a release.
         eventually(lambda: notes() == ["b"] and is_gone(a[0]), "the end of the claim with its actor", within=20)
         assert list(map(is_gone, child_pids)) == [True, False]
 
-        # The other actor and its claim survive a crash and restart of the agent.
+        # Crash and restart the agent that has the GPUs. The actor "b" and its claim must survive.
         two.kill()
         two.start().ready()
         eventually(lambda: two.client().find(f"runtime({runtime}), node.name=two"), "the runtime after the restart")
@@ -176,7 +178,7 @@ def check_actors(eventually):
         )
         assert evaluate("create('e', cpus=0.1, node='two')") is None, "the runtime goes on"
         assert evaluate("end('e')") is None
-        # The claim must be released within 20 s, which is sooner than its lease would expire.
+        # Wait only 20 s for the claim to disappear, so that mere expiry of its lease cannot pass for a release.
         eventually(lambda: not notes(), "the end of the last claim", within=20)
 
     return check
@@ -184,10 +186,10 @@ def check_actors(eventually):
 
 @pytest.fixture
 def check_only_for(eventually):
-    """Returns a function that checks that a node with the setting `only_for` gets only the actors that ask for it.
+    """Returns a function that tests that Ray or a similar framework keeps ordinary actors off a dedicated node.
 
-    The function restarts the agent `two` with `only_for = "backup"`. A running actor must survive the restart. A new
-    actor may be placed there only if it requires "backup". The arguments are the same as for `check_actors`.
+    The setting `only_for = "backup"` dedicates a node to work that explicitly requires "backup", like a Kubernetes
+    taint. The function restarts an agent with that setting. Actors that already run on the node must survive.
     """
 
     def check(runtime, evaluate, one, two):
@@ -198,7 +200,8 @@ def check_only_for(eventually):
         eventually(lambda: one.client().find(f"runtime({runtime}), backup"), "the runtime on the closed node")
         assert evaluate("where('running')") == running
 
-        # The restricted node refuses an actor that does not mention "backup", or that merely prefers it.
+        # The node "two" now accepts only work that requires "backup". It must refuse an actor that does not mention
+        # "backup", and also an actor that merely prefers it.
         assert "requires backup" in evaluate("create('refused', gpus=1)")
         assert evaluate("create('stray', cpus=0.1, options={'prefer': [{'requirement': 'backup'}]})") is None
         assert evaluate("create('asking', gpus=1, require='backup')") is None

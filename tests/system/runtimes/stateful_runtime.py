@@ -36,8 +36,8 @@ class Counter:
 
     def __init__(self, claim_id, name):
         self.store, self.turn = Store(connect("actors.db"), name), asyncio.Lock()
-        # Turn off fsync to keep transactions short, so that the test seldom freezes a process while it has the database
-        # locked.
+        # The test freezes processes at random moments, and a frozen process may hold the database lock. Turn off fsync
+        # to keep transactions short, which makes that rare.
         self.store.db.execute("PRAGMA synchronous = OFF")
         self.who = {"actor": claim_id, "state": name, "epoch": self.store.epoch}
         note("opened", **self.who)
@@ -64,15 +64,18 @@ class Counter:
 
 @contextlib.asynccontextmanager
 async def hold_claim(shoal, request):
-    """Holds the claim for a new actor, and yields the claim and a function that publishes the actor as ready.
+    """Holds a claim on resources for a new actor. Yields the claim, and a function that announces the actor as ready.
 
-    The test has either made a claim already, which this process takes over with `request["secret"]`, or it lists the
-    resources to claim in `request["wanted"]`. The three branches exercise three different methods of the client.
+    The test's `request` selects one of three client methods, so that all three get tested:
+
+    - `actor` takes over a claim that the test has made.
+    - `keep` does the same, but does not list the actor until it is ready (`request["is_hidden"]`).
+    - `reserve` makes a new claim.
     """
     service, labels = request["publish"], request["labels"]
     is_handed_over = "claim" in request
     if is_handed_over and not request["is_hidden"]:
-        # The method `actor` lists the actor as a worker while it is still loading. The other methods do not.
+        # `shoal.actor` takes over the claim, and lists the actor in service discovery even before it is ready.
         async with shoal.actor(service, NODE, request["claim"], handover=request["secret"], labels=labels) as actor:
             yield actor.claim, actor.ready
         return
@@ -98,7 +101,8 @@ async def run_actor(shoal, request, has_claim):
     """
     async with hold_claim(shoal, request) as (claim, publish_as_ready):
         name = claim.claim_id
-        # The actor has exclusive use of either a named resource ("writer") or this node's only GPU.
+        # Name the claimed resource for the test's log. The test claims either the node's only GPU, or a custom resource
+        # called "writer".
         resource = "writer" if claim.resources else f"GPU of {NODE}"
         has_claim.set()
         note("took", actor=name, unit=resource)

@@ -12,9 +12,8 @@ import time
 import openai
 
 CLIENT = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0, timeout=90)
-# Each pair describes one client thread: the number of tokens per response, and whether the response is streamed. A
-# response of 60 tokens takes longer than 2 s, which is shoal's usual wait between unpublishing a worker and stopping
-# it.
+# Each pair describes one client thread: (tokens per response, whether to stream). shoal usually stops a server 2 s
+# after it stops routing to it. The 60-token responses are meant to take longer than those 2 s.
 CALLERS = [(3, False), (3, True), (60, False), (60, True)]
 stopping = threading.Event()
 

@@ -25,8 +25,8 @@ LLAMA_SERVER = """#!/bin/sh
 export LD_PRELOAD=/usr/local/bin/slow_llama.so LLAMA_ARG_THREADS=1 LLAMA_ARG_N_PARALLEL=8 LLAMA_ARG_KV_UNIFIED=1
 exec /opt/llama/bin/llama-server "$@"
 """
-# Set the pooling type for embeddings explicitly. The file of a real embedding model specifies it, but the tiny test
-# model does not.
+# Tell llama-server how to pool embeddings. A real embedding model has that setting in its file, but the tiny test model
+# does not.
 VARIABLES = "export LLAMA_ARG_POOLING=mean OLLAMA_NO_CLOUD=1"
 OLLAMA_MODEL = """
 ollama serve >/dev/null 2>&1 &
@@ -65,7 +65,8 @@ class HomeLab:
             "/etc/systemd/system/shoal.service.d/gpu.conf": directory / "gpu.conf",
         }
         if len(names) == 1:
-            # Test a single machine as a fresh installation of the package, with no configuration and no gossip key.
+            # A single machine must work with no setup at all. So hide the prepared configuration and gossip key, by
+            # mounting an empty directory over them.
             (directory / "empty").mkdir()
             self._mounts |= dict.fromkeys(("/etc/shoal", "/etc/credstore"), directory / "empty")
 
@@ -146,9 +147,10 @@ class HomeLab:
         return next(key for key in map(str, itertools.count()) if self.workers("--key", key)[0]["node"] == node)
 
     def settles(self, count, revision):
-        """Waits until exactly `count` workers exist, all ready and at this `revision` of the supervised command.
+        """Waits until exactly `count` model servers are running, and all are ready and have the version `revision`.
 
-        No other llama-server process may be running. Returns a map from node name to the worker's instance id.
+        `revision` identifies the version of the command that started a server. No leftover llama-server process may be
+        running. Returns a map from node name to the server's instance id.
         """
 
         def workers_if_settled():
@@ -164,10 +166,11 @@ class HomeLab:
         return {worker["node"]: worker["instance"] for worker in workers}
 
     def stays(self, count, revision):
-        """Waits for `count` ready workers of this revision, and asserts that the same workers are running 20 s later.
+        """Waits for `count` ready model servers of the version `revision`, and asserts that none is replaced within 20
+        s.
 
-        The wait is that long because a supervisor may delay its actions for 10 s after its agent has started. Returns a
-        map from node name to the worker's instance id.
+        After an agent starts, shoal may wait 10 s before it starts or stops servers, so a shorter check could miss a
+        change. Returns a map from node name to the server's instance id.
         """
         workers = self.settles(count, revision)
         time.sleep(20)
@@ -175,7 +178,7 @@ class HomeLab:
         return workers
 
     def journal(self, name):
-        """Returns what the agent, the supervisor and the proxy have logged on the named machine, in all its boots."""
+        """Returns the journal entries of shoal's three services on the named machine, from all of its boots."""
         units = [f"--identifier={unit}" for unit in ("shoal", "shoal-supervise-chat", "shoal-proxy-chat")]
         line = ["journalctl", "--merge", "--directory", self._directory / name / "var/log/journal", *units]
         return subprocess.run(line, capture_output=True, text=True, check=False).stdout

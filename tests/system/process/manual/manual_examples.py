@@ -25,9 +25,11 @@ WITHOUT_CLUSTER = ("docs/start/tutorial.md", "docs/reference/swactor-axis.md")
 LOOKS = re.compile(
     r"(sudo )?(shoal (jobs|logs|gpus|claims|workers|members|find|explain|place|show|doctor|keys$)|curl|cat)"
 )
-# A read-only command is retried for this many seconds. The shorter time applies after an example has failed. It also
-# applies with --write, because the output on the page may then be outdated and never appear.
-CATCH_UP_S, CATCH_UP_WRITING_S = 45, 12
+# A read-only command is retried for this many seconds, until its output matches the manual.
+CATCH_UP_S = 45
+# Retries stop after this shorter time if a match is unlikely: after an earlier example has failed, or while --write is
+# updating outdated output in the manual.
+CATCH_UP_WRITING_S = 12
 # These (pattern, placeholder) pairs mask the output that differs from run to run: ids, times, ephemeral ports, fencing
 # tokens, and a small program's peak memory. They also mask whether a job has already exited when `shoal cancel`
 # responds.
@@ -90,20 +92,22 @@ def steps_of_block(block, output):
 
 
 def steps(text, *, big=False, left_to=None):
-    """Yields a `Step` (a shell command and its expected output) for each example in a manual page's Markdown `text`.
+    """Yields the shell commands to run for the examples in a manual page's Markdown `text`, with their expected output.
 
-    HTML comments before a code block give it `remarks`, which decide whether and how the block runs. `big` selects
-    the blocks that are marked "big" instead of the unmarked blocks. `left_to` is the path of a test file, and selects
-    only the blocks that are marked "tested in" that file.
+    A page can tag a code block with an HTML comment before it. The tags select the blocks:
+
+    - Blocks tagged "big" run only with `big`, which skips the ordinary blocks.
+    - Blocks tagged "tested in FILE" run only if `left_to` is that FILE, which skips all other blocks.
     """
     blocks = pages.blocks(text)
     for block, next_block in zip(blocks, [*blocks[1:], None], strict=False):
-        # A block that begins with a comment such as "# train.py" is a file. It is saved whatever the value of `big`.
+        # A code block that begins with a comment such as "# train.py" shows the contents of a file. Always create such
+        # files, whichever examples were selected by `big`.
         file_name = FILE_NAME.match(block.text)
         is_selected = file_name or ("big" in block.remarks) == big
         if block.remarks.get("tested in") != left_to or not is_selected:
             continue
-        # The remark "meanwhile" holds a hidden command that prepares the example.
+        # An HTML comment "meanwhile: COMMAND" before a code block gives a setup command that readers do not see.
         if "meanwhile" in block.remarks:
             yield Step(block.remarks["meanwhile"])
         if file_name:
@@ -111,7 +115,8 @@ def steps(text, *, big=False, left_to=None):
             continue
         output_block = next_block if _is_output_of(block, next_block, text) else None
         block_steps = list(steps_of_block(block, output_block))
-        # The remark "until" holds a condition at which the block's last command is stopped.
+        # An HTML comment "until: CONDITION" marks a code block whose last command keeps running. Stop that command as
+        # soon as the shell condition is true.
         if condition := block.remarks.get("until"):
             block_steps[-1] = _stop_when(condition, block_steps[-1])
         yield from block_steps
@@ -164,7 +169,8 @@ def run_page(page, *, write, big):
     corrections = []
     for step in steps(text, big=big):
         exit_code, printed = shell.run(step.command)
-        # An ordinary example whose output the page shows is judged only by that output, so it may demonstrate an error.
+        # An example may demonstrate an error, so ignore the exit code if the manual shows output to compare with.
+        # Examples tagged "big" must always succeed.
         must_succeed = step.shown is None or big
         if exit_code != 0 and must_succeed:
             failures.append(f"{step.command}\nended with {exit_code}:\n{printed}")
@@ -194,8 +200,8 @@ def _retry_if_read_only(shell, step, printed, timeout):
     """
     deadline = time.monotonic() + timeout
     pause = 0.2
-    # Never accept empty output, because each of these commands prints something eventually. An empty output in the
-    # manual only means that --write has yet to fill it in.
+    # Keep retrying while the output is empty, even if the manual shows no output either. These commands all print
+    # something eventually, so the manual's output has just not been filled in yet.
     while LOOKS.match(step.command) and not (printed and matches(step, printed)) and time.monotonic() < deadline:
         time.sleep(pause)
         pause = min(2 * pause, 2)

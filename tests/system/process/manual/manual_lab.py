@@ -51,8 +51,8 @@ PROGRAMS = {
     "sudo": 'PATH=$PATH:/usr/sbin exec "$@"',
     "systemctl": '[ "$*" = "restart shoal" ] && exec restart desk',
     **dict.fromkeys(("docker", "jupyter"), "true"),
-    # The remaining scripts set up situations for examples. A page calls them in a hidden `meanwhile: COMMAND` comment
-    # before a code block.
+    # The scripts from here on prepare situations for the manual's examples, such as a command run by a second user,
+    # bob. Pages call them from HTML comments, which readers do not see.
     "bob": f'exec env SHOAL_API_SOCKET={LAB}/big-memory/api.sock XDG_STATE_HOME={LAB}/bob shoal "$@"',
     "crash": f'kill -KILL "$(cat {LAB}/$1/pid)"',
     "restart": f"""
@@ -97,8 +97,8 @@ PROGRAMS = {
                         address=$(getent hosts $node | cut -d' ' -f1)
             ssh $node "ray start --address {ADDRESSES["desk"]}:6379 $sizes --node-ip-address $address"
         done""",
-    # This script imitates `git clone`. No package index is reachable, so it also links the packages of the tests'
-    # environment into a folder, where pip finds shoal's dependencies and build tool.
+    # This script imitates `git clone` of shoal. The examples then install shoal with pip, but have no network. So the
+    # script also links the already installed dependencies and build tool into a folder for pip.
     "clone": f"""
         git -C "{TREE}" ls-files -z | tar -C "{TREE}" --null --ignore-failed-read -T - -c | tar -x --no-same-owner
         mkdir {LAB}/packages
@@ -202,12 +202,13 @@ def start_cluster():
         log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
-        # Derive the node id from the name, so that every run prints the same output. Node ids break ties in
-        # placement, order the ranks of a distributed job, and decide which node a key is mapped to.
+        # Derive the node id from the name, instead of choosing it at random. Node ids affect which nodes shoal picks
+        # and in what order, and the examples must print the same output in every run.
         node_id = hashlib.sha256(name.encode()).digest()
         identity.secrets = types.SimpleNamespace(token_bytes=lambda size, node_id=node_id: node_id[:size])
         if name == "big-memory":
-            # Simulate a second user by making this agent call every user "bob". The user namespace has only one uid.
+            # The examples need a second user, but this user namespace has only one uid. So make this one agent report
+            # every caller's name as "bob".
             pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
         os._exit(cli.main(["run", "--config", str(folder)]))
 
@@ -257,7 +258,8 @@ def tidy_up(*, has_cluster):
     assert os.getppid() == 1, "this ends all processes that it sees, so it must run below UNSHARE"
     # Spare process 1, this process and the agents.
     kept = {1, os.getpid(), *(int(path.read_text()) for path in LAB.glob("*/pid"))}
-    # Stop all processes before killing them, so that no watchdog process can restart a killed job queue.
+    # Freeze all processes with SIGSTOP before killing any. Otherwise a watchdog could restart a process that has just
+    # been killed.
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in {int(path.name) for path in Path("/proc").glob("[0-9]*")} - kept:
             with contextlib.suppress(ProcessLookupError):

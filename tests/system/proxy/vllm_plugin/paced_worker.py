@@ -37,7 +37,7 @@ class PacedWorker(WorkerBase):
     def execute_model(self, scheduler_output):
         requests = list(scheduler_output.num_scheduled_tokens)
         if requests:
-            # Take 2 s for each token if the test has created the file `crawl`. Even a short streamed response then
-            # lasts longer than another server needs to start on a loaded machine.
+            # A test can create the file `crawl` to slow generation to 2 s for each token. That keeps a response
+            # streaming until a replacement server has started, even on a busy machine.
             time.sleep(2 if Path("crawl").exists() else STEP_SECONDS)
         return ModelRunnerOutput(req_ids=requests, sampled_token_ids=[[TOKEN] for _ in requests])
