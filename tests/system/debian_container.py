@@ -137,16 +137,7 @@ def _temporary_cgroup():
 
     If two containers shared a cgroup, each systemd would mistake the other container's services for its own.
     """
-    # Find this process's cgroups, under which the new cgroup is created. Each line of the file has the form
-    # ID:CONTROLLERS:PATH, where CONTROLLERS is empty for cgroup v2.
-    own_paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    has_cgroup_v1 = "name=systemd" in own_paths
-    mount_names = {"": "unified", "name=systemd": "systemd"} if has_cgroup_v1 else {"": ""}
-    parents = [
-        Path(f"/sys/fs/cgroup/{mount_name}{own_paths[controllers]}")
-        for controllers, mount_name in mount_names.items()
-        if controllers in own_paths
-    ]
+    parents = _own_cgroup_directories()
     name = f"shoal-test-{uuid.uuid4().hex[:8]}"
     cgroups = [parent / name for parent in parents if os.access(parent, os.W_OK)]
     for cgroup in cgroups:
@@ -159,6 +150,19 @@ def _temporary_cgroup():
             for folder, _, _ in os.walk(cgroup, topdown=False):
                 with contextlib.suppress(OSError):
                     Path(folder).rmdir()
+
+
+def _own_cgroup_directories():
+    """Returns this process's directories under /sys/fs/cgroup: for cgroup v2, and for systemd's v1 hierarchy if any."""
+    # Each line of /proc/self/cgroup has the form ID:CONTROLLERS:PATH. CONTROLLERS is empty for cgroup v2.
+    own_paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    has_cgroup_v1 = "name=systemd" in own_paths
+    mount_names = {"": "unified", "name=systemd": "systemd"} if has_cgroup_v1 else {"": ""}
+    return [
+        Path(f"/sys/fs/cgroup/{mount_name}{own_paths[controllers]}")
+        for controllers, mount_name in mount_names.items()
+        if controllers in own_paths
+    ]
 
 
 def _wait_for_boot(process, log):

@@ -74,6 +74,18 @@ def _format_properties(owner, facts):
             yield f"{owner}.{key} {value}"
 
 
+def _pci_properties(bus, all_buses):
+    """Returns the PCI properties of the fake GPU on `bus`. `all_buses` has the bus numbers of all GPUs."""
+    return {
+        # NVML reports a PCI address with eight digits for the domain.
+        "address": f"0000FFF0:{bus:02X}:00.0",
+        # CUDA reports a PCI address with four digits for the domain.
+        "bus_id": f"FFF0:{bus:02X}:00.0",
+        # This is the GPU's index when CUDA sorts the GPUs by PCI bus.
+        "place": sorted(all_buses).index(bus),
+    }
+
+
 class FakeDriver:
     """A fake NVIDIA driver for one simulated machine, with its library and state file in the new `directory`.
 
@@ -110,10 +122,14 @@ class FakeDriver:
         - `is_old`: enables the older version (v2) of the function that lists compute processes
         """
         lines = [*_format_properties(0, {"count": len(gpus), "kernel": kernel, **driver})]
-        buses = [facts.get("bus", 0xE0 + index) for index, facts in enumerate(gpus)]
-        for index, (facts, bus) in enumerate(zip(gpus, buses, strict=True)):
-            place = {"address": f"0000FFF0:{bus:02X}:00.0", "bus_id": f"FFF0:{bus:02X}:00.0"}
-            lines += _format_properties(index + 1, {**facts, **place, "place": sorted(buses).index(bus)})
+        # GPUs without an explicit PCI bus number get consecutive numbers.
+        buses = [properties.get("bus", 0xE0 + index) for index, properties in enumerate(gpus)]
+        for gpu_number, (properties, bus) in enumerate(zip(gpus, buses, strict=True), start=1):
+            lines += _format_properties(gpu_number, {**properties, **_pci_properties(bus, buses)})
+        self._replace_state_file(lines)
+
+    def _replace_state_file(self, lines):
+        """Atomically replaces the file from which the fake driver's C library reads what to report."""
         new = self._directory / "new"
         new.write_text("\n".join(["", *lines, ""]))
         new.replace(self._directory / "machine")

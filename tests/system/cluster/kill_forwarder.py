@@ -193,16 +193,21 @@ def expected_lease_in_ttls(case, victims):
     processes the test then killed: "agent" (the agent that forwards the call), "client" or "both". None means that
     nothing has been killed yet.
     """
-    name, step_name = case.split(":")
+    call_name, step_name = case.split(":")
     if step_name in UNSENT:
         # The call never reached the GPU node, so nothing has changed. Only the tests of `renew` and `release` begin
         # with an existing claim.
-        return int(name in ("renew", "release"))
-    if victims == "client" and name in ("claim", "hold"):
+        return 1 if call_name in ("renew", "release") else 0
+    if call_name == "renew":
+        # The test renews claims for twice their original lease.
+        return 2
+    if call_name == "release":
+        return 0
+    if victims == "client":
         # When a client dies, its agent releases the client's new claim at once. The exception is a `claim` call whose
         # response the client had already received.
-        return int(case == "claim:after-answer")
-    return {"renew": 2, "release": 0}.get(name, 1)
+        return 1 if case == "claim:after-answer" else 0
+    return 1
 
 
 def wait_for_expected_leases(victims):

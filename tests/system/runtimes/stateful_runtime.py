@@ -94,10 +94,10 @@ async def hold_claim(shoal, request):
 
 
 async def run_actor(shoal, request, has_claim):
-    """Runs one actor: gets its claim, pretends to load, and serves until the claim is lost. Logs to the test's journal.
+    """Runs one test actor, from claiming its resource until it loses the claim.
 
-    Sets the event `has_claim` once the claim is held. `request["fate"]` can inject a fault at the end of loading:
-    "killed" kills this whole process, and "failed" raises an error.
+    Logs when the actor starts and stops using the resource, for the test to check. `shoal` is a client of the local
+    agent, and `request` is the test's description of the actor. Sets the event `has_claim` once the claim is held.
     """
     async with hold_claim(shoal, request) as (claim, publish_as_ready):
         name = claim.claim_id
@@ -107,21 +107,31 @@ async def run_actor(shoal, request, has_claim):
         has_claim.set()
         note("took", actor=name, unit=resource)
         try:
+            # Pretend to load a model.
             await asyncio.sleep(request["load_s"])
-            if request["fate"] == "killed":
-                os.kill(os.getpid(), signal.SIGKILL)
-            if request["fate"] == "failed":
-                note("failed", actor=name)
-                raise MemoryError
-            actor = Counter(name, request["state"] or resource)
+            inject_load_failure(request["fate"], name)
+
+            # Accept messages until the claim is lost. Messages reach the actor while it is in `actors`.
+            state_key = request["state"] or resource
+            actor = Counter(name, state_key)
             actors[name] = actor
             await publish_as_ready(health=actor.ping, health_time="10m")
             await claim.lost.wait()
             del actors[name]
+
             # Save the actor's state one last time. This call queues behind all messages that the actor has accepted.
             await actor.count(CHANCE.uniform(0.3, 1.5))
         finally:
             note("left", actor=name, unit=resource, grace_left_s=claim.grace_left_s)
+
+
+def inject_load_failure(fate, actor_name):
+    """Makes an actor fail if the test asks for it: "killed" kills this whole process, and "failed" raises an error."""
+    if fate == "killed":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if fate == "failed":
+        note("failed", actor=actor_name)
+        raise MemoryError
 
 
 async def main():

@@ -50,25 +50,7 @@ class HomeLab:
         self.running = {}
         # Closing a machine's exit stack kills its container.
         self._power = {name: contextlib.ExitStack() for name in names}
-
-        # Wrap llama-server in a script that preloads a library to slow it down, because the test model is tiny.
-        programs = directory / "bin"
-        programs.mkdir()
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", programs / "slow_llama.so", HERE / "slow_llama.c"], check=True)
-        (programs / "llama-server").write_text(LLAMA_SERVER)
-        (programs / "llama-server").chmod(0o755)
-        (directory / "gpu.conf").write_text(AGENT_WITH_GPU)
-        # Each container gets these read-only bind mounts, which map a path in the container to a path on the host.
-        self._mounts = {
-            "/usr/local/bin": programs,
-            "/opt/llama": Path(program("llama-server")).resolve().parents[1],
-            "/etc/systemd/system/shoal.service.d/gpu.conf": directory / "gpu.conf",
-        }
-        if len(names) == 1:
-            # A single machine must work with no setup at all. So hide the prepared configuration and gossip key, by
-            # mounting an empty directory over them.
-            (directory / "empty").mkdir()
-            self._mounts |= dict.fromkeys(("/etc/shoal", "/etc/credstore"), directory / "empty")
+        self._mounts = self._prepare_shared_mounts()
 
         for number, name in enumerate(names):
             disk = directory / name
@@ -77,6 +59,29 @@ class HomeLab:
             fake_nvidia.FakeDriver(disk / "nvidia", fake_nvidia.gpu(number, **gpu))
             tiny_model.write(disk / "home/ann/model.gguf")
             (disk / "home/ann/key").write_text("secret\n")
+
+    def _prepare_shared_mounts(self):
+        """Creates the files that every container mounts read-only. Returns a map from container path to host path."""
+        directory = self._directory
+        # The tiny test model would respond too fast. So wrap llama-server in a script that slows it down with a
+        # preloaded library.
+        programs = directory / "bin"
+        programs.mkdir()
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", programs / "slow_llama.so", HERE / "slow_llama.c"], check=True)
+        (programs / "llama-server").write_text(LLAMA_SERVER)
+        (programs / "llama-server").chmod(0o755)
+        (directory / "gpu.conf").write_text(AGENT_WITH_GPU)
+        mounts = {
+            "/usr/local/bin": programs,
+            "/opt/llama": Path(program("llama-server")).resolve().parents[1],
+            "/etc/systemd/system/shoal.service.d/gpu.conf": directory / "gpu.conf",
+        }
+        if len(self.names) == 1:
+            # A single machine must work with no setup at all. So hide the prepared configuration and gossip key, by
+            # mounting an empty directory over them.
+            (directory / "empty").mkdir()
+            mounts |= dict.fromkeys(("/etc/shoal", "/etc/credstore"), directory / "empty")
+        return mounts
 
     @property
     def desk(self):

@@ -177,16 +177,14 @@ def set_up_machine():
 
 
 def start_cluster():
-    """Starts an agent for the node "desk" and for each simulated node of `shoal demo`, and waits for the cluster.
+    """Starts the five agents against which the manual's examples run, and waits until they form a cluster.
 
-    The agents share a new gossip key. They are forks of this process, because importing shoal five times would take
-    seconds.
+    The nodes are the user's machine "desk" and the simulated nodes of `shoal demo`. The agents are forks of this
+    process, because importing shoal five times would take seconds.
     """
     import shoal.agent.daemon.process  # noqa: F401
-    from shoal.agent import Client, ShoalError, cli
     from shoal.agent.cli.demo.demo import HARDWARE
     from shoal.agent.embedding.embed import _preload_lazy_modules
-    from shoal.agent.node import identity
 
     _preload_lazy_modules()
     key_file = Path("/etc/shoal/gossip.key")
@@ -196,23 +194,34 @@ def start_cluster():
         folder = _write_agent_config(name, labels, key_file)
         if pid := os.fork():
             (folder / "pid").write_text(str(pid))
-            continue
+        else:
+            _run_agent_and_exit(name, folder)
+    _wait_until_agents_know_all_nodes()
 
-        # Only the forked child gets here. It logs to a file, and becomes the agent.
-        log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        os.dup2(log, 1)
-        os.dup2(log, 2)
-        # Derive the node id from the name, instead of choosing it at random. Node ids affect which nodes shoal picks
-        # and in what order, and the examples must print the same output in every run.
-        node_id = hashlib.sha256(name.encode()).digest()
-        identity.secrets = types.SimpleNamespace(token_bytes=lambda size, node_id=node_id: node_id[:size])
-        if name == "big-memory":
-            # The examples need a second user, but this user namespace has only one uid. So make this one agent report
-            # every caller's name as "bob".
-            pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
-        os._exit(cli.main(["run", "--config", str(folder)]))
 
-    # Wait until each agent knows all nodes. Retry after an error, because the agent may not be listening yet.
+def _run_agent_and_exit(name, config_folder):
+    """Runs the agent of the node `name` in this forked process, with its output in a log file. Never returns."""
+    from shoal.agent import cli
+    from shoal.agent.node import identity
+
+    log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    # Derive the node id from the name, instead of choosing it at random. Node ids affect which nodes shoal picks and in
+    # what order, and the examples must print the same output in every run.
+    node_id = hashlib.sha256(name.encode()).digest()
+    identity.secrets = types.SimpleNamespace(token_bytes=lambda size: node_id[:size])
+    if name == "big-memory":
+        # The examples need a second user, but this user namespace has only one uid. So make this one agent report every
+        # caller's name as "bob".
+        pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
+    os._exit(cli.main(["run", "--config", str(config_folder)]))
+
+
+def _wait_until_agents_know_all_nodes():
+    """Waits until each agent knows all nodes. Retries after an error, because an agent may not be listening yet."""
+    from shoal.agent import Client, ShoalError
+
     deadline = time.monotonic() + PATIENCE
     for name in ADDRESSES:
         with Client(str(LAB / name / "api.sock")) as client:
