@@ -193,7 +193,7 @@ def lab(shared_lab, eventually):
 
 @pytest.fixture(params=["home", "away"])
 def node(request):
-    """Makes a test run twice: with its job on the local node ("home"), and on the node that is reached by ssh ("away")."""
+    """Runs a test twice: with its job on the local node ("home"), and on the node reached by ssh ("away")."""
     return request.param
 
 
