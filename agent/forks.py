@@ -17,9 +17,9 @@ import socket
 import weakref
 from collections.abc import Callable, Generator
 
-# The sockets to close in a forked child, each with its `fstat` result. The child uses the inode to check that the
-# descriptor still refers to the socket, because a program that daemonises may close all descriptors and reuse their
-# numbers for its own files.
+# The sockets to close in a forked child, each with its `fstat` result. A program that daemonises may close all
+# descriptors, and reuse their numbers for its own files. The saved inode lets the child check that a number still
+# refers to the socket.
 _sockets_to_close: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
 _descriptors_to_close: set[int] = set()
 # Maps a thread's id to the descriptors that the thread is passing to a subprocess, and that must stay open in the
@@ -30,7 +30,7 @@ _after_fork_callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 def close_socket_in_children(sock: socket.socket) -> socket.socket:
     """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
-    # Ignore objects that are not real sockets, because the tests of a host program may replace sockets with mocks.
+    # Ignore objects that are not real sockets. A program that uses shoal may replace sockets with mocks in its tests.
     with contextlib.suppress(TypeError, AttributeError):
         _sockets_to_close[sock] = os.fstat(sock.fileno())
     return sock
@@ -62,10 +62,10 @@ def closed_in_children(descriptor: int) -> Generator[None]:
 
 @contextlib.contextmanager
 def inherited_by_children(*descriptors: int) -> Generator[None]:
-    """Exempts descriptors from being closed in the child processes that this thread forks during the block.
+    """Keeps these descriptors open in the child processes that this thread forks during the `with` block.
 
-    Use this around a `Popen` that passes on descriptors registered with `close_fd_in_children`. gevent's `Popen` calls
-    `os.fork`, which runs this module's at-fork handler, and that handler would otherwise close the descriptors.
+    Normally, this module's fork hook closes every registered descriptor in a child. gevent's `Popen` calls `os.fork`,
+    and so runs that hook. Use this around a `Popen` that must pass a registered descriptor on.
     """
     thread = _thread.get_ident()
     _inherited_descriptors[thread] = descriptors
@@ -82,7 +82,10 @@ def call_after_fork(method: Callable[[], None]) -> None:
 
 
 def _still_owns_descriptor(sock: socket.socket, original_stat: os.stat_result) -> bool:
-    """Returns False if the program has closed the socket's descriptor, whose number may now belong to another file."""
+    """Returns True if the socket's descriptor number still refers to the same socket as in `original_stat`.
+
+    The program may have closed the descriptor directly, and reused its number for another file.
+    """
     try:
         return os.path.samestat(os.fstat(sock.fileno()), original_stat)
     except OSError:
@@ -95,8 +98,8 @@ def _close_inherited_socket(sock: socket.socket, original_stat: os.stat_result) 
         sock.detach()
         return
     sock.close()
-    # uvloop defers the close, and still owns the descriptor number. Release the inherited socket anyway, by pointing
-    # that number at an unconnected socket.
+    # If uvloop uses the socket, `close` is deferred, and the descriptor stays open. uvloop still owns that number. So
+    # release the inherited socket by making the number refer to a dummy socket.
     if sock.fileno() >= 0:
         with socket.socket(socket.AF_UNIX) as unconnected:
             os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)

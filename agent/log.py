@@ -11,8 +11,8 @@ from typing import Any, ClassVar
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-# The field names that `logging` refuses in a record's `extra`. `exc_info` is exempt, because structlog passes it
-# separately.
+# The field names that `logging` refuses in a record's `extra`, because a `LogRecord` has attributes with these names.
+# `exc_info` is not listed, because structlog does not put it into `extra`.
 _RESERVED_FIELD_NAMES = frozenset(
     {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"} - {"exc_info"}
 )
@@ -56,9 +56,10 @@ class Log:
             getattr(self._fallback, method)(event, **fields)
 
     def _try_host_logger(self, method: str, event: str, fields: dict[str, Any]) -> bool:
-        """Logs an event with the host program's structlog configuration, and returns False if that fails.
+        """Logs an event through the structlog setup of the program that embeds the agent. Returns False on failure.
 
-        If a field has a name that `logging` reserves, a failed attempt is repeated with "_" appended to that name.
+        `logging` rejects some field names, such as "name". If the attempt fails and the event has such a field, the
+        attempt is repeated with "_" appended to the field's name.
         """
         try:
             getattr(self._structlog_logger, method)(event, **fields)

@@ -61,9 +61,10 @@ class OwnAddress:
 
 
 class PinnedAddress(tuple[str, int]):  # noqa: SLOT001 - a tuple cannot have slots
-    """A fixed (host, port) to bind, which `shoal init` chose, with an interface or network as its `fallback`.
+    """A fixed (host, port) to bind, with a `fallback` for the case that the machine loses this IP address.
 
-    While the machine does not have the fixed address, the agent uses its address on the fallback instead.
+    The fallback names an interface or a network, and the agent then binds the machine's address there. `shoal init`
+    writes such addresses to the configuration.
     """
 
     fallback: OwnAddress
@@ -75,8 +76,10 @@ AddressSetting = Address | OwnAddress
 def add_fallback_to_bind_address(setting: AddressSetting, fallback: str) -> AddressSetting:
     """Adds a fallback interface or network to a fixed bind address, for use if the machine loses that address.
 
-    Returns `setting` unchanged if it is already an interface or a network. A loopback address also gets no fallback,
-    because gossip on loopback may be unencrypted and must not move to a network address.
+    Two kinds of setting are returned unchanged:
+
+    - A setting that already names an interface or a network.
+    - A loopback address. Gossip on loopback may be unencrypted, so it must never move to a network address.
     """
     if isinstance(setting, OwnAddress) or not is_non_loopback(setting):
         return setting
@@ -189,7 +192,8 @@ def _require_ipv6_brackets(text: str) -> None:
         return
     if not _is_ip_address(host):
         return
-    # Treat the last group as a port if it is a default port of shoal, or if the whole text is not a valid address.
+    # A text such as `fd00::1:7931` is ambiguous. Assume that it ends in a port if the number is one of shoal's default
+    # ports, or if the whole text is not a valid IPv6 address.
     if int(port) in (GOSSIP_PORT, HTTP_PORT) or not _is_ip_address(text):
         raise InvalidAddress(f"expected brackets around an IPv6 address with a port: [{host}]:{port}, got {text!r}")
 

@@ -68,9 +68,9 @@ def parse_seed(value: Any) -> Seed:
     """
     if isinstance(value, str):
         if value.startswith(_SRV_PREFIX):
-            return SrvSeed(_check_srv_name(value.removeprefix(_SRV_PREFIX)))
+            return SrvSeed(_validate_srv_record_name(value.removeprefix(_SRV_PREFIX)))
         if value.startswith(_FILE_PREFIX):
-            return FileSeed(_check_seed_file_path(value.removeprefix(_FILE_PREFIX)))
+            return FileSeed(_validate_seed_file_path(value.removeprefix(_FILE_PREFIX)))
         if _SRV_NAME_PATTERN.fullmatch(value):
             raise InvalidAddress(f"expected srv: before the name of an SRV record: srv:{value}")
         if value.startswith("/"):
@@ -85,7 +85,7 @@ def format_seed(seed: Seed) -> str:
     return address_text(seed) if isinstance(seed, tuple) else str(seed)
 
 
-def _check_srv_name(name: str) -> str:
+def _validate_srv_record_name(name: str) -> str:
     if len(name) <= _MAX_DNS_NAME_CHARACTERS and _SRV_NAME_PATTERN.fullmatch(name):
         return name
     raise InvalidAddress(
@@ -93,7 +93,7 @@ def _check_srv_name(name: str) -> str:
     )
 
 
-def _check_seed_file_path(path: str) -> str:
+def _validate_seed_file_path(path: str) -> str:
     if path.startswith("/") and "\0" not in path:
         return path
     raise InvalidAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE_PREFIX + path!r}")

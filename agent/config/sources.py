@@ -42,16 +42,16 @@ _KUBERNETES_VARIABLE_PATTERN = re.compile(
 )
 # The environment variable that holds the path of the configuration file or directory.
 CONFIG_VARIABLE = "SHOAL_CONFIG"
-# Matches the `SHOAL_*` environment variables that are not agent settings. They are either read by CLI commands, or set
-# by `shoal exec` for a job, which may start an agent that inherits them.
+# Matches the `SHOAL_*` environment variables that are not agent settings, and so must be ignored. CLI commands read
+# some of them. `shoal exec` sets the others for a job, and an agent that the job starts inherits them.
 _NON_SETTING_VARIABLE_PATTERN = re.compile(
     r"SHOAL_(CONFIG|TOKEN|SSH|NODE|CLAIM|RANK|WORLD_SIZE|HOSTS|ADDRESSES|JOB|TASK|ATTEMPT|GPU_UUIDS|THREADS"
     r"|MODEL_URL|MODEL_NAME|IN_SCOPE|IN_PLACE|SUBMITIT_QUEUE|PORT|TMPDIR|TASK_NUMBER|SLURM|SCRIPT_PID|STEP"
     r"|QUEUE_[A-Z]+)"
 )
-# Start of the comment in `shoal.toml` that names the network or interface to use if the machine loses the address in
-# `gossip.bind`. This is a comment and not a key, because shoal 0.9 rejects unknown keys. The comment repeats the
-# address, so that it stops applying if the user edits `gossip.bind`.
+# `shoal.toml` can name a fallback for `gossip.bind` in a comment, such as `# fallback for 10.0.0.7:7931 is eth0`. The
+# agent uses the fallback if the machine loses the configured address. It is a comment and not a key, because shoal 0.9
+# rejects unknown keys. The comment repeats the address, so that it stops applying once the user edits `gossip.bind`.
 FALLBACK_LINE = "# fallback for {} is "
 _TABLE_HEADER_PATTERN = re.compile(r"\s*+\[([^\[\]]++)\]\s*+(#.*)?")
 _KEY_ASSIGNMENT_PATTERN = re.compile(
@@ -64,7 +64,7 @@ _KEY_PART_PATTERN = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 class RawSetting:
     """One configuration value before validation, with the place where it was set.
 
-    `key` is None if the top-level name `section` is unknown, or holds a plain value instead of a table.
+    `key` is None if `section` is unknown, or is a plain value instead of a table, as in `api = "none"`.
     """
 
     section: str
@@ -77,7 +77,7 @@ class RawSetting:
     is_text: bool = False
     """True if the value came from an environment variable or a flag, and so is a string that needs conversion."""
     fallback: str = ""
-    """The network or interface to use if the machine loses the address in `gossip.bind`. Empty for other settings."""
+    """Only for `gossip.bind`: the network or interface to bind instead if the machine loses the configured address."""
 
 
 def find_config_files(path: str | None) -> list[Path]:
@@ -135,7 +135,8 @@ def _make_unreadable_file_error(path: Path, error: OSError) -> ShoalError:
 def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSetting]:
     """Yields the unvalidated settings of one TOML file in order, each with its file name and line.
 
-    A top-level entry that is not a table, or is not among the known `sections`, yields one item whose key is None.
+    `sections` are the valid names of top-level tables. Any other top-level entry is yielded with the key None, so that
+    validation can report it.
 
     Raises:
         BadConfiguration: the file cannot be read, or is not TOML.
@@ -162,7 +163,8 @@ def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSett
         max_key_parts = KEY_PARTS if section in FREE_FORM_SECTIONS else 1
         for keys, value in _flatten_table(table, depth=max_key_parts):
             location = _format_file_and_line(path, key_lines.line_number((section, *keys)))
-            # A special comment can name a network or interface to use if the machine loses the bind address.
+            # For `gossip.bind`, look for a comment like `# fallback for 10.0.0.7:7931 is eth0`. It says what to bind if
+            # the machine loses the configured address.
             is_bind_setting = (section, *keys) == ("gossip", "bind")
             fallback = _parse_bind_fallback_comment(content, value) if is_bind_setting else ""
             yield RawSetting(section, ".".join(keys), value, "file", location, fallback=fallback)
@@ -197,8 +199,8 @@ def read_environment_settings(
             continue
         section, _, key = variable.removeprefix("SHOAL_").lower().partition("_")
         if section in sections and key:
-            # Strip the quotes and line endings that files such as Docker's --env-file can leave in a value.
-            # A label keeps its quotes, because they mark the value as a string.
+            # Files such as Docker's --env-file can leave quotes and line endings in a value, so strip them. Leave
+            # labels alone, because there the quotes distinguish the string "7" from the integer 7.
             text = environ[variable] if section == "labels" else without_quotes(environ[variable].strip())
             settings.append(RawSetting(section, key, text, "environment", variable, is_text=True))
         else:

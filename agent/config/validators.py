@@ -75,20 +75,20 @@ def _list_validator(check_item: Callable[[Any], object], expected: str) -> Check
     return Check(check)
 
 
-def _check_absolute_path(value: object) -> str:
+def _validate_absolute_path(value: object) -> str:
     if not (expanded := check_path(value)).startswith("/"):
         raise ValueRefused("", f"paths that begin with /, got {expanded!r}", value)
     return expanded
 
 
-def _check_user(value: object) -> str:
+def _validate_unix_user_name(value: object) -> str:
     """Checks the syntax of a user name or a numeric user id. Whether the user exists is checked later."""
     if not isinstance(value, str) or not _USER_NAME_PATTERN.fullmatch(value):
         raise ValueRefused("", f"names or numbers of users, got {value!r}", value)
     return value
 
 
-def _check_gpu_id(value: object) -> int | str:
+def _validate_gpu_index_or_uuid(value: object) -> int | str:
     """Checks that `value` is a GPU's index (an integer or a string) or UUID, but not that the GPU exists."""
     value = integer_from_text(value) if isinstance(value, str) else value
     if (type(value) is int and value >= 0) or (isinstance(value, str) and _GPU_ID_PATTERN.fullmatch(value)):
@@ -96,9 +96,11 @@ def _check_gpu_id(value: object) -> int | str:
     raise ValueRefused("", f"numbers or uuids of GPUs, got {short_repr(value)}", value)
 
 
-check_gpu_ids: Check = _list_validator(_check_gpu_id, 'numbers or uuids of GPUs, such as [0] or ["GPU-5f3c..."]')
-check_absolute_paths: Check = _list_validator(_check_absolute_path, 'paths, such as ["/srv/models"]')
-check_users: Check = _list_validator(_check_user, 'users, such as ["ollama", "1001"]')
+check_gpu_ids: Check = _list_validator(
+    _validate_gpu_index_or_uuid, 'numbers or uuids of GPUs, such as [0] or ["GPU-5f3c..."]'
+)
+check_absolute_paths: Check = _list_validator(_validate_absolute_path, 'paths, such as ["/srv/models"]')
+check_users: Check = _list_validator(_validate_unix_user_name, 'users, such as ["ollama", "1001"]')
 check_seeds: Check = _list_validator(parse_seed, 'addresses, such as ["10.0.0.7:7931"]')
 
 
@@ -133,8 +135,8 @@ def check_name_or_empty(value: object) -> str:
 def check_custom_label_key(value: object) -> str:
     """Checks that `value` is the key of a user-defined label, or is empty.
 
-    This validates `node.only_for`, which reserves a node for work that requires the label. Built-in labels are
-    rejected, because unrelated work might require them too.
+    This validates the setting `node.only_for`, which dedicates a node to work that requests this label. A built-in
+    label such as `arch` is rejected, because unrelated work might request it too.
     """
     wanted = 'the key of one label of your own, such as "backup"'
     if not isinstance(value, str):
@@ -220,7 +222,8 @@ def to_json_value(value: Any, path: str = "") -> object:
     """Converts a setting's value to JSON types. Addresses become strings. `path` is the setting's `section.key`."""
     if type(value).__name__ not in ("tuple", "PinnedAddress"):
         return value if value is None or isinstance(value, (str, int, float)) else str(value)
-    # Format a (host, port) pair as an address. Exclude `reserve.gpus`, where a list of two GPUs has the same shape.
+    # Format a (host, port) pair as "host:port". The list of GPUs in `reserve.gpus`, such as (0, 1), can look like such
+    # a pair, so exclude that setting.
     if len(value) == 2 and type(value[1]) is int and path != "reserve.gpus":
         return address_text(value)
     return [to_json_value(item) for item in value]

@@ -11,7 +11,7 @@ _PACKET_REFUSAL_REASONS = (WRONG_KEY, "frame magic", "frame version", "replayed"
 _STREAM_FAILURES = ("broken", "made way", "no descriptors left", "no frame", "too many", "too slow")
 _NEW_NODE_ID_REFUSAL_REASONS = (TABLE_FULL, "too many a second", "too many a second from one member")
 
-# The names of gossip's event counters, except those that `metrics.py` itself maps to a metric or a label value.
+# The names of gossip's event counters. Counters that `metrics.py` already lists by name are not repeated here.
 OTHER_COUNTERS = (
     *(f"refused: {reason}" for reason in _PACKET_REFUSAL_REASONS),
     *(f"streams: {reason}" for reason in _STREAM_FAILURES),

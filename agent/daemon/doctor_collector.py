@@ -35,7 +35,8 @@ from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_pe
 from ..net.seeds import filter_remote_addresses, resolve_seeds
 from .parts import AgentParts
 
-# Timeout for testing the disk or the GPUs. It lets `shoal doctor` get its response before the client's usual timeout.
+# Timeout for testing the disk or the GPUs. It is shorter than the client's usual timeout, so `shoal doctor` still gets
+# a response if a test hangs.
 _HARDWARE_TEST_TIMEOUT_SECONDS = 7.0
 _SECTION_NAME_BY_KIND = {kind.value: kind.name.lower() for kind in SectionKind}
 
@@ -57,8 +58,8 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
         seeds, check_results["unresolved"] = await resolve_seeds(config.gossip.seeds)
         if not is_non_loopback(config.gossip.bind):
             check_results["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
-        # Test the addresses of absent nodes even if this node has peers. Nodes that missed the same key rotation still
-        # see each other, but are cut off from the rest of the cluster.
+        # Try to connect to the absent nodes even if this node has live peers. A group of nodes that missed a change of
+        # the encryption key still see each other, although they are cut off from the rest of the cluster.
         absent_addresses = _list_missing_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
         check_results["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent_addresses))
 
@@ -75,7 +76,7 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
         for check in (check_seeds_and_absent_nodes, find_undelivered_gossip_sections, check_state_is_writable):
             nursery.start_soon(check)
         if config.detect.enabled:
-            nursery.start_soon(_check_gpu_drivers, parts, check_results)
+            nursery.start_soon(_scan_gpus_and_record_timeout, parts, check_results)
         probe_results = await probe_peers(parts.driver, peers)
 
     if config.detect.enabled:
@@ -109,7 +110,7 @@ async def _test_state_directory_write(parts: AgentParts) -> str:
 
 
 @trio.lowlevel.enable_ki_protection
-async def _check_gpu_drivers(parts: AgentParts, facts: dict[str, Any]) -> None:
+async def _scan_gpus_and_record_timeout(parts: AgentParts, facts: dict[str, Any]) -> None:
     """Queries the GPU drivers now, instead of relying on the last periodic check.
 
     A timeout is recorded in `facts` as a GPU fault, unless the driver is already known to be slow.
@@ -187,9 +188,10 @@ def _describe_bind_setting_origin(config: Config) -> str:
 
 
 def _describe_refused_key_updates(parts: AgentParts) -> tuple[str, ...]:
-    """Returns the reasons why this node refused updates of the encryption keys, each with its latest sender.
+    """Returns why this node refused changes of the cluster's encryption keys, as "REASON (from NODE)".
 
-    Senders that are no longer in the member table are skipped.
+    NODE is the last node whose change was refused for that reason. Nodes that are no longer in the member table are
+    skipped.
     """
     if parts.keys is None:
         return ()
@@ -208,9 +210,9 @@ def _describe_missing_peers(parts: AgentParts) -> tuple[str, ...]:
 
 
 def _list_missing_peer_addresses(parts: AgentParts) -> list[Address]:
-    """Returns the addresses of the peers from before this agent's restart that are absent, but expected back.
+    """Returns the addresses of former peers that are expected back, but have not reappeared yet.
 
-    An address is skipped if a current member has it.
+    These are peers that this agent knew before it restarted. An address is skipped if a current member has it.
     """
     missed = () if parts.peers is None else {peer.address for peer in parts.peers.missing_peers()}
     return [address for address in parts.node.missing_addresses() if address_text(address) in missed]
@@ -235,7 +237,7 @@ def _build_doctor_facts_for_peer(
 def _list_dead_nodes_with_seconds_dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
     """Yields the name of each dead member and the seconds since it was declared dead, most recent first.
 
-    Transient nodes are skipped, because they never return.
+    Skips temporary nodes, whose id ends with their process, because such a node never returns.
     """
     now = trio.current_time()
     dead = sorted(
@@ -261,8 +263,8 @@ def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]])
     def is_reported(record: NodeRecord) -> bool:
         return (record.node_id, record.addr) in reported_ids_and_addresses
 
-    # Include dead nodes for which gossip has reported a conflict. Of two nodes with the same address, the node that
-    # does not receive the packets is soon declared dead.
+    # If two nodes advertise one address, only one of them receives the packets, and the other is soon declared dead. So
+    # also include dead nodes for which gossip has logged an address conflict.
     records_by_address: dict[str, list[NodeRecord]] = {}
     for record in view:
         if record.addr and (record.state.is_living or is_reported(record)):
@@ -270,8 +272,8 @@ def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]])
 
     conflicts: dict[str, tuple[str, ...]] = {}
     for address, records in records_by_address.items():
-        # Without a reported conflict, count records with the same name as one node, because an agent without a state
-        # directory gets a new id at each restart.
+        # An agent without a state directory gets a new id at each restart, so one machine can be listed twice. Count
+        # such entries as one node by their name. Nodes with a logged conflict are counted by id instead.
         distinct_nodes = {record.node_id if is_reported(record) else record.name for record in records}
         if len(distinct_nodes) > 1:
             conflicts[address] = tuple(sorted(record.name or short_id(record.node_id) for record in records))

@@ -25,6 +25,7 @@ def raise_preserving_context(error: BaseException) -> NoReturn:
 def raise_single_exception_or_group(group: BaseExceptionGroup[BaseException]) -> NoReturn:
     """Raises the only exception in a nursery's group, or the whole group if it has several exceptions.
 
-    Only one level is unwrapped, so a group that the host program's own code raised stays a group.
+    Only the outermost group is unwrapped. If the user's code inside the nursery raised a group itself, the caller
+    receives that group.
     """
     raise_preserving_context(group.exceptions[0] if len(group.exceptions) == 1 else group)

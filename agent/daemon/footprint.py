@@ -14,11 +14,11 @@ import sys
 import types
 from typing import Any
 
-# Modules that are loaded only on first use. trio, structlog, attrs and the agent import them for functions that many
-# agents never call. Loading them takes 4 MiB, and a tenth of the CPU time of the agent's startup.
+# Modules that are loaded only on first use. trio, structlog, attrs and the agent import them, but many agents never use
+# them. Loading them takes 4 MiB, and a tenth of the CPU time of the agent's startup.
 #
-# `importlib.util.LazyLoader` is no alternative, because in Python 3.11 it loads the module at the next plain import.
-# Patched copies of the libraries would need maintenance.
+# `importlib.util.LazyLoader` does not help, because in Python 3.11 any later `import` statement loads the module.
+# Patching the imports out of the libraries would need maintenance.
 DEFERRED_MODULES = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile", "tomllib", "shutil", "textwrap")
 
 # Optional modules whose import is made to fail, to save memory and startup time:

@@ -34,7 +34,7 @@ class ApiListeners:
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
     def create_servers(self, api: Api, config: Config) -> tuple[Server, ...]:
-        """Returns a server for each listening socket. The servers share one set of limits on their clients."""
+        """Returns a server for each listening socket. The limits on clients apply to all these servers together."""
         servers: list[Server] = []
         if self.local is not None:
             servers.append(Server(api, self.local, config.api.group_calls))
@@ -87,7 +87,7 @@ def open_listeners(
 
 
 def _open_http_unix_socket(config: Config) -> Listener:
-    """Opens the Unix socket for HTTP. Its directory is created only if the user has not chosen the path."""
+    """Opens the Unix socket for HTTP. Creates the socket's directory only if the default path is used."""
     is_custom_path = config.names_socket or "api.http_socket" in config.origins
     try:
         return open_listener(config.api.http_socket, config.api.group, makes_directory=not is_custom_path)

@@ -51,7 +51,7 @@ def configure_logging(
 def _create_logger_and_processors(
     style: str, stream: TextIO, environment: Mapping[str, str]
 ) -> tuple[object, list[Processor]]:
-    """Returns the logger that writes a log style, and the structlog processors that format its events."""
+    """Returns the logger and the structlog processors for the log format `style` ("auto", "human" or "json")."""
     stream_logger = _StreamLogger(stream)
     add_timestamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
     if style == "auto" and journal.is_journal_stream(stream, environment.get("JOURNAL_STREAM", "")):
@@ -70,7 +70,10 @@ def _create_logger_and_processors(
 
 
 def configure_embedded_logging(level: str, style: str) -> None:
-    """Sets up the logger that embedded agents use for as long as their host program has not configured structlog."""
+    """Sets up logging to stderr for agents that run inside another program.
+
+    This logger is used for as long as that program has not configured structlog itself.
+    """
     logger, formatters = _create_logger_and_processors(style, sys.stderr, os.environ)
     filtering = structlog.make_filtering_bound_logger(_LEVELS[level])
     Log.set_fallback_logger(structlog.wrap_logger(logger, [*_COMMON_PROCESSORS, *formatters], filtering, dict).bind())

@@ -152,7 +152,8 @@ def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[MetricSample]:
 
 
 def _read_process_start_time(parts: AgentParts) -> tuple[MetricSample]:
-    # Use the agent's own clock. With the wall clock, setting the time would make the agent appear to have restarted.
+    # Compute the start time as the current time minus the uptime. Use a clock that never jumps, because a change of the
+    # system time would otherwise shift this metric, and look like a restart.
     return unlabelled_sample(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 

@@ -1,10 +1,10 @@
-"""Chooses whether this node's claims and runtimes are sent directly to each node, or by rate-limited gossip.
+"""Chooses how this node sends its lists of claims and workers: directly to each node, or by slower gossip.
 
-Claims and runtimes are each a section, which is one separately versioned part of the data that a node gossips.
+Each of these lists is a *section*, a separately versioned part of the data that a node publishes.
 
-An agent older than release `DIRECT_UPDATES_SINCE` relays every section that it receives, also by anti-entropy. So a
-single such member makes all nodes fall back to gossip, at the rate that gossip can carry. A member older than
-`BATCHES_SINCE` makes all nodes send whole sections.
+Agents older than `DIRECT_UPDATES_SINCE` pass on every section that they receive, also by anti-entropy. So if even one
+member is that old, all nodes fall back to gossip, and limit their rate to what gossip can carry. If a member is older
+than `BATCHES_SINCE`, all nodes send whole sections.
 
 `parts.py` publishes through this module, and `cluster/node_observer.py` reports member changes to it.
 """
@@ -20,24 +20,28 @@ from ..net.driver import GossipDriver
 from ..node.claims.usage_section import publish_interval_seconds
 from ..node.sections import BATCHES_SINCE, DIRECT_UPDATES_SINCE, decode_agent_version
 
-# A node counts as sharing gossip's bandwidth for at least this long after it last gossiped its claims.
+# The nodes that gossip their claims divide a cluster-wide rate limit among themselves. A node counts as one of them for
+# at least this long after its last update.
 _MIN_ACTIVE_SENDER_SECONDS = 5.0
 
 
 class SectionPublisher:
-    """Publishes this node's frequently changing data, by direct updates if all members support them, or by gossip."""
+    """Sends this node's frequently changing data, such as its claims, to the other nodes.
+
+    The data is sent directly to each member if all members support that. Otherwise it spreads by gossip.
+    """
 
     def __init__(self, driver: GossipDriver) -> None:
         self._driver = driver
         self._without_direct_updates: set[bytes] = set()
-        """The ids of the alive or suspect members whose release is too old to support direct updates."""
+        """The ids of the live members that are too old to receive updates directly, and so need gossip."""
         self._without_batches: set[bytes] = set()
-        """The ids of the alive or suspect members whose release is too old to read batched updates."""
+        """The ids of the live members that are too old to read a datagram that bundles several nodes' updates."""
         self._claims_gossiped_at: dict[bytes, float] = {}
         """The time at which each other node last sent its claims by gossip."""
 
     def publish(self, kind: int, payload: bytes) -> None:
-        """Sends a new version of one section of this node's gossiped data to the other nodes.
+        """Sends a new version of one kind of this node's data, such as its list of claims, to the other nodes.
 
         Raises:
             SectionTooLarge: the payload exceeds the size limit.
@@ -67,19 +71,22 @@ class SectionPublisher:
         self._driver.node.use_batches(is_on=not self._without_batches)
 
     def _sends_claims_by_gossip(self, member: Member) -> bool:
-        """Returns True if the member's claims have changed since it started, and cannot be sent as direct updates."""
+        """Returns True if a member spreads changes of its claims by gossip, because it cannot send them directly.
+
+        Returns False if the member's claims have not changed since its start.
+        """
         claims = member.sections.get(SectionKind.CLAIMS)
         if claims is None or claims.version == 1:
             return False
         return bool(self._without_direct_updates) or not self._driver.node.can_publish_directly(claims.payload)
 
     def count_other_nodes_gossiping_claims(self) -> int:
-        """Returns how many other nodes have recently gossiped their claims, and so share gossip's rate limit.
+        """Returns how many other nodes have recently spread changes of their claims by gossip.
 
-        Returns 0 if this node's own claims are not sent by gossip.
+        Those nodes share one rate limit with this node. Returns 0 if this node does not send its own claims by gossip.
         """
-        # Extend the time window by two publishing intervals, so that a node that is only waiting for its next turn to
-        # publish does not appear idle.
+        # The rate limit makes each node pause between updates. Look back two such pauses further, so that a node that
+        # is merely pausing still counts as active.
         since = (
             time.monotonic() - _MIN_ACTIVE_SENDER_SECONDS - 2 * publish_interval_seconds(len(self._claims_gossiped_at))
         )

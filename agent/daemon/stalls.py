@@ -14,11 +14,11 @@ log: Log = Log("shoal.agent")
 # The shortest stall of the event loop that is logged. It is well below the roughly 6 s after which other nodes declare
 # a silent node dead.
 _MIN_LOGGED_STALL_SECONDS = 2.0
-# For this long after a warning, another stall is logged only if it is at least twice as long. Otherwise a host program
-# that blocks the event loop at each of its steps would flood the log.
+# For this long after a warning, a further stall is logged only if it lasts at least twice as long as the logged stall.
+# This keeps a program that embeds the agent, and often blocks the event loop, from flooding the log.
 _WARNING_COOLDOWN_SECONDS = 60.0
-# There are two hints for the stall warning, because the likely causes differ between an agent in its own process and an
-# agent that is embedded in a program.
+# The advice in the warning about a blocked event loop, for an agent that runs in its own process. An agent inside
+# another program stalls for other reasons, and uses `SHARED_PROCESS_HINT`.
 OWN_PROCESS_HINT = (
     "other nodes may declare this node dead until it rejoins by itself; check whether the disk of the state directory "
     "or of the log hangs, and whether the machine is swapping or overloaded"

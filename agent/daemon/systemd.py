@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 import trio
 
-# Timeout for sending READY or FDSTORE while systemd is busy. The start fails if READY is lost, whereas the other
-# messages may be dropped.
+# How long sending READY or FDSTORE may block while systemd is busy. A lost READY would make the service's start fail.
+# All other messages are dropped instead of blocking.
 SEND_TIMEOUT_SECONDS = 1.0
 
 

@@ -36,9 +36,12 @@ class ChosenHost:
 def choose_local_host(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> ChosenHost:
     """Resolves a setting (a fixed address, an interface or a network) to one IP address of this machine.
 
-    If several addresses match, link-local addresses come last, because a machine assigns itself one in 169.254/16 when
-    DHCP does not answer. Next, primary addresses win over secondary ones, and then IPv4 over IPv6. The kernel's order
-    breaks a tie.
+    If several addresses match, these rules decide in order:
+
+    1. Avoid link-local addresses. A machine assigns itself one in 169.254/16 when DHCP does not answer.
+    2. Prefer primary to secondary addresses.
+    3. Prefer IPv4 to IPv6.
+    4. Take the address that the kernel lists first.
 
     Raises:
         AddressUnusable: no address matches at the moment. One may appear later, through DHCP, a VPN or a new device.
@@ -48,7 +51,7 @@ def choose_local_host(setting: AddressSetting, addresses: Iterable[LocalAddress]
         return ChosenHost(setting[0])
     candidates = list(local_addresses() if addresses is None else addresses)
     if isinstance(setting, PinnedAddress):
-        return _choose_pinned_host_or_fallback(setting, candidates)
+        return _choose_configured_ip_or_fallback(setting, candidates)
 
     matching = [address for address in candidates if _matches_interface_or_network(setting, address)]
     if not matching:
@@ -67,15 +70,16 @@ def _explain_address_choice(rule: OwnAddress, chosen: LocalAddress, matching: li
     return f"{reason}, the first of {comparable_count}" if comparable_count > 1 else reason
 
 
-def _choose_pinned_host_or_fallback(pinned: PinnedAddress, addresses: list[LocalAddress]) -> ChosenHost:
-    """Returns the configured host, or if the machine has lost it, an address on the fallback interface or network.
+def _choose_configured_ip_or_fallback(pinned: PinnedAddress, addresses: list[LocalAddress]) -> ChosenHost:
+    """Returns the configured IP address if this machine still has it, or else a substitute.
 
-    If the fallback has no usable address either, returns the configured host.
+    The substitute is the machine's address on the fallback interface or network. If there is no usable substitute, the
+    configured address is returned anyway.
     """
     pinned_host = pinned[0]
     if pinned_host not in map(_format_ip_with_zone, addresses):
-        # Consider only routable addresses of the same IP version. A VPN interface that is down may keep a link-local
-        # or IPv6 address, at which other nodes cannot reach this node.
+        # Accept as a substitute only a routable address of the same IP version. For example, a VPN interface that is
+        # down may still have a link-local or IPv6 address, but other nodes cannot reach that address.
         same_version = (address for address in addresses if address.host.version == ip_version_of_setting(pinned))
         usable = [address for address in same_version if not (address.host.is_link_local or address.host.is_loopback)]
         with contextlib.suppress(AddressUnusable):

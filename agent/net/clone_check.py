@@ -19,16 +19,17 @@ from .tcp import send_tcp_request
 # Timeout for the whole clone check, which delays startup this long if no node answers. It leaves time for TCP to
 # retransmit a lost SYN, which happens after 1 s.
 _CLONE_CHECK_TIMEOUT_SECONDS = 2.0
-# The clone check asks at most this many previously known peers, and this many seeds. One reply is enough, and each
-# reply can contain a whole membership table.
+# To detect a duplicate node id, the agent asks at most this many known peers, and this many seeds. One reply is enough,
+# and replies can be as large as the whole membership table.
 _MAX_NODES_TO_ASK = 3
 
 
 @trio.lowlevel.enable_ki_protection
 async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], seeds: Iterable[Seed]) -> None:
-    """Gives this node a new id if another running agent already has its id, as after cloning a machine.
+    """Gives this node a new id if another running agent has the same id, as after cloning a virtual machine.
 
-    Asks a few peers and seeds which address they have for this node's id, and then pings that address.
+    Asks a few peers and seeds at which address they know this id. If that is not this node's address, pings it to see
+    whether the original is still running there.
     """
     check = driver.node.clone_check()
     own_address = driver.node.address
@@ -43,7 +44,8 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
         lookup_reply = await send_request(member, check.lookup(member))
         listed_address = check.address_in(lookup_reply)
         if listed_address == own_address:
-            # The cluster knows this id at this node's own address, so this node is not a clone.
+            # The cluster lists this node's id with this node's own address. So this machine is the original and not a
+            # clone, and the check can stop.
             nursery.cancel_scope.cancel()
         elif listed_address is not None:
             ping_reply = await send_request(listed_address, check.ping(listed_address, trio.current_time()))

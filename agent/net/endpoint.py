@@ -26,8 +26,8 @@ from .udp import UdpSocket, bind_udp_and_tcp, ipv6_scope_id_of
 
 log: Log = Log("shoal.agent")
 
-# Interval between checks for a changed address, as after a new DHCP lease. Other nodes take about this long to suspect
-# an unreachable node.
+# Interval between checks whether this machine's IP address has changed, as after a new DHCP lease. It is about the time
+# that other nodes need to suspect an unreachable node.
 CHECK_SECONDS = 5.0
 # Interval between attempts to bind while the machine has no address. The rest of the agent is already running, so
 # gossip starts at most this long after an address appears.
@@ -59,8 +59,8 @@ class GossipEndpoint:
 def open_endpoint(gossip: GossipConfig, known_peers: Iterable[Address] = ()) -> GossipEndpoint:
     """Binds the gossip sockets, and chooses the address to advertise to other nodes.
 
-    If the sockets are bound to all addresses and no better address is found, the node advertises its local address on
-    the route to one of the `known_peers`.
+    `known_peers` matters only if the sockets are bound to all addresses. As a last resort, the node then advertises the
+    local address from which it reaches one of these peers.
 
     Raises:
         AddressInUse: another process uses the port.
@@ -100,7 +100,7 @@ class AddressWatcher:
         self._driver = driver
         self._stored_peers = tuple(known_peers)
         self._route_targets = self._stored_peers
-        """Addresses of peers and resolved seeds. The routes to them can determine which local address to advertise."""
+        """Addresses of peers and seeds. A node bound to 0.0.0.0 may advertise the local address that routes to them."""
         self._logged_error = ""
         self.no_address_reason: str = ""
         if isinstance(endpoint, ShoalError):
@@ -119,10 +119,12 @@ class AddressWatcher:
         return self._advertise_reason or self._bound_host.why
 
     def apply_settings_if_unbound(self, gossip: GossipConfig) -> GossipConfig:
-        """Adopts reloaded `bind` and `advertise` settings if the sockets are not bound yet.
+        """Lets a configuration reload correct `bind` and `advertise` while the gossip sockets are still unbound.
 
-        Adopts nothing if any other gossip setting has changed as well. For example, the new address may need an
-        encryption key, and keys are read only at startup. Returns the gossip settings that are in effect afterwards.
+        Returns the gossip settings that are in effect afterwards.
+
+        If the reload also changes any other gossip setting, nothing is applied. For example, a public address may come
+        with a new encryption key, but keys are read only at startup.
         """
         corrected = attrs.evolve(self._gossip, bind=gossip.bind, advertise=gossip.advertise)
         if self.no_address_reason and corrected == gossip:
@@ -157,8 +159,8 @@ class AddressWatcher:
                 endpoint = open_endpoint(self._gossip, self._route_targets)
             except NoRoute as error:
                 self.no_address_reason = error.message
-                # Resolve the seeds' host names, so that the next attempt can advertise the local address on the route
-                # to a seed.
+                # The agent could not tell which local address to advertise. The route to a seed may decide that, so
+                # resolve the seeds' host names for the next attempt.
                 seed_addresses, _failures = await resolve_seeds(self._gossip.seeds)
                 self._route_targets = (*seed_addresses, *self._stored_peers)
             except ShoalError as error:
@@ -180,8 +182,10 @@ class AddressWatcher:
     async def run(self) -> None:
         """Periodically checks whether the machine's address has changed, and switches gossip to the new address.
 
-        Keeps the old address while no usable address is found. Returns at once if the settings allow only one address,
-        unless that address is link-local IPv6, whose interface may be re-created.
+        Keeps the old address while no usable address is found.
+
+        Returns at once if the settings name a fixed address. A fixed link-local IPv6 address is still watched, because
+        the sockets must be rebound if its interface is re-created.
         """
         while can_own_address_change(self._gossip.advertise, self._gossip.bind) or "%" in self._bound_host.host:
             await trio.sleep(CHECK_SECONDS)

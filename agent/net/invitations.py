@@ -47,9 +47,9 @@ MAX_OPEN_INVITATIONS = 1024
 # TLS handshakes are rate-limited, because any host can request one without authentication. `TcpServer` separately
 # limits the duration and the number of all connections.
 MAX_HANDSHAKES_PER_SECOND = 50
-# Maximum number of connections that may wait for a rate-limited TLS handshake, in total and per host. Without the total
-# limit, they could reach the TCP server's connection limit, and the oldest would be closed just before its handshake.
-# The limit per host keeps one busy host from locking out other hosts.
+# Maximum number of connections that may wait for a rate-limited TLS handshake, in total and per host. The total keeps
+# the queue below the TCP server's connection limit. At that limit, the server would close the oldest connection, which
+# is the next in line. The limit per host keeps one busy host from locking out other hosts.
 MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
 # Maximum number of bytes that each side reads from a connection during the key exchange. A TLS handshake with
 # post-quantum key shares needs about 2 KiB.
@@ -98,7 +98,9 @@ class InvitationServer:
         self._invitations.clear()
 
     async def handle_connection(self, stream: trio.abc.Stream, source: Address) -> None:
-        """Serves a client that requests the cluster key: sends the key over TLS if it presents an invitation's secret.
+        """Serves a new machine that asks for the cluster's encryption key.
+
+        The key is sent over TLS, and only if the machine presents the secret of an open invitation.
 
         Raises:
             BrokenResourceError: the client violates the protocol.
@@ -117,7 +119,7 @@ class InvitationServer:
         finally:
             waiting_hosts.remove(host)
 
-        # Refuse before starting TLS if no invitation is open.
+        # If there is no valid invitation at all, refuse the client without starting TLS.
         self._drop_expired_or_used_up_invitations()
         if not self._invitations:
             await stream.send_all(REFUSED)
@@ -166,7 +168,7 @@ async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeou
         while True:
             try:
                 async with await trio.open_tcp_stream(*address) as stream:
-                    return await _exchange_voucher_for_key(stream, address, voucher)
+                    return await _request_cluster_key_over_tls(stream, address, voucher)
             except (OSError, trio.BrokenResourceError) as error:
                 last_failure = str(error) or str(error.__cause__)
             await trio.sleep(_RETRY_SECONDS)
@@ -176,10 +178,10 @@ async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeou
     )
 
 
-async def _exchange_voucher_for_key(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
+async def _request_cluster_key_over_tls(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
     """Verifies the inviting agent's certificate, sends the invitation's secret, and returns the cluster key."""
     await stream.send_all(JOIN_MAGIC)
-    await _read_acceptance_or_raise(stream)
+    await _raise_if_server_rejects_join_token(stream)
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -198,11 +200,11 @@ async def _exchange_voucher_for_key(stream: trio.abc.Stream, address: Address, v
         )
 
     await tls.send_all(voucher.secret)
-    await _read_acceptance_or_raise(tls)
+    await _raise_if_server_rejects_join_token(tls)
     return await _receive_exactly(tls, KEY_BYTES)
 
 
-async def _read_acceptance_or_raise(stream: trio.abc.Stream) -> None:
+async def _raise_if_server_rejects_join_token(stream: trio.abc.Stream) -> None:
     if await _receive_exactly(stream, len(_ACCEPTED)) != _ACCEPTED:
         raise Refused(
             "the token has expired or is used up, or the inviting agent has restarted or changed its key",

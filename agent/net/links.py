@@ -93,10 +93,10 @@ class LinkClassifier:
 
 
 def _classify_local_and_remote_links(hosts: Iterable[str]) -> tuple[Mapping[str, LinkKind], dict[str, LinkKind]]:
-    """Determines which local addresses, and which routes to `hosts`, use a VPN or a Thunderbolt cable.
+    """Determines which of `hosts` this machine reaches through a VPN or a Thunderbolt cable.
 
-    Returns two maps: the link kind of each local VPN or Thunderbolt address, and the link kind of each host. Both maps
-    are empty if the machine has no VPN or Thunderbolt address.
+    Returns two dicts whose values are kinds of link. The first has this machine's own VPN and Thunderbolt addresses as
+    keys, and the second has the `hosts`. Both are empty if the machine has no such address.
     """
     local_links = vpn_and_thunderbolt_addresses()
     return local_links, {host: _classify_link_to_host(host, local_links) for host in hosts} if local_links else {}

@@ -108,7 +108,7 @@ async def _can_connect_by_tcp(driver: GossipDriver, address: Address) -> bool:
 
 
 async def wait_for_missing_peer_data(driver: GossipDriver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
-    """Waits a few seconds for gossiped data of `peers` that this node knows to exist but has not received.
+    """Waits a few seconds for data, such as labels, that `peers` have announced but that has not arrived yet.
 
     Returns what is still missing after the wait, as pairs of node id and kind of data (a `SectionKind` number).
     """

@@ -36,8 +36,8 @@ _LENGTH_PREFIX = struct.Struct("<I")
 MAX_FRAME_BYTES = MAX_STREAM_BYTES
 # Deadline for receiving a request and sending its reply, so that a slow client cannot hold a connection indefinitely.
 REQUEST_TIMEOUT_SECONDS = 10.0
-# Maximum number of inbound connections, so that peers cannot use up the file descriptors. Beyond it, an idle connection
-# is closed. If many nodes join at once, the gossip core starts replying `busy` before this limit is reached.
+# Maximum number of inbound connections, so that peers cannot use up the file descriptors. At the limit, an idle
+# connection is closed to admit a new one. A burst of joining nodes is told `busy` before it reaches this limit.
 MAX_CONNECTIONS = 64
 # Maximum number of connections to accept in one iteration of the event loop. Each request stays open for a few
 # iterations, so accepting many more would only run into `MAX_CONNECTIONS`.
@@ -45,8 +45,8 @@ MAX_ACCEPTS_PER_TURN = 16
 # Maximum total size of the requests and replies that all inbound connections may buffer. It bounds the memory that
 # hostile peers can use, and is enough for 16 simultaneous joins with messages of the largest size.
 MAX_BUFFERED_BYTES = 16 * MAX_FRAME_BYTES
-# Maximum size of one read from a socket. This bounds the memory that escapes the server's total limit
-# (`MAX_BUFFERED_BYTES`): reads in progress, and data that a connection being closed has not yet freed.
+# Maximum size of one read from a socket. It is small because the server's memory limit (`MAX_BUFFERED_BYTES`) does not
+# count a read in progress, nor data that a closing connection has yet to free.
 READ_BYTES = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 ACCEPT_RETRY_SECONDS = 0.1
@@ -62,9 +62,10 @@ async def _refuse_key_request(stream: trio.SocketStream, _source: Address) -> No
 
 
 def _ignore_byte_count(_count: int) -> None:
-    """Serves as the no-op callback for counting received bytes.
+    """Does nothing. This is the default callback for counting the bytes that are read from a connection.
 
-    Replies to this node's own requests are few, so they need no total memory limit.
+    Only the server counts bytes, to limit its memory. The client receives few replies at a time, and needs no such
+    limit.
     """
 
 
@@ -201,7 +202,7 @@ class TcpServer:
         self._handle_request = handle_request
         self._count_failure = count_failure
         self.invitation_handler: InvitationHandler = _refuse_key_request
-        """Handles a connection that requests the cluster key. The usual request deadline and eviction still apply."""
+        """Serves a new machine that asks for the cluster's encryption key. The server's timeout and limits apply."""
         self._connections: dict[_InboundConnection, None] = {}
         """The open connections, oldest first."""
         self.received: TrafficCounter = TrafficCounter()
@@ -218,8 +219,8 @@ class TcpServer:
         async with trio.SocketListener(self._sock) as listener, trio.open_nursery() as nursery:
             while (stream := await self._accept_next_connection(listener)) is not None:
                 if len(self._connections) >= MAX_CONNECTIONS:
-                    # Yield once, so that connections that have just finished are removed, and no connection is evicted
-                    # needlessly.
+                    # The connection limit is reached. Yield once, so that finished connections can clean up before an
+                    # open connection is closed to make room.
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 self._admit_connection(stream, nursery)
                 self._accept_waiting_connections(nursery)
@@ -243,12 +244,11 @@ class TcpServer:
     def _accept_waiting_connections(self, nursery: trio.Nursery) -> None:
         """Accepts a batch of connections from the listen backlog, without yielding to the event loop.
 
-        On an overloaded agent, each iteration of the event loop is slow. With one accept per iteration, peers whose
-        calls time out would reconnect faster than the agent accepts. The backlog would never drain, and every request
-        would be stale by the time it is read.
+        An overloaded agent has a slow event loop. If it accepted one connection per iteration, clients would time out
+        and reconnect faster than it accepts, and the backlog would never drain.
 
-        At the connection limit, this evicts only connections whose request has been answered. Otherwise a burst of new
-        connections would evict requests that this node has not had time to read.
+        At the connection limit, this makes room only by closing connections that already have their reply. A burst of
+        new connections thus cannot push out requests that are still unread.
         """
         # The caller has already accepted one connection in this iteration of the event loop.
         for _ in range(MAX_ACCEPTS_PER_TURN - 1):
@@ -305,8 +305,8 @@ class TcpServer:
                 scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
                 first_bytes = b""
                 while await self._answer_request(stream, source, connection, first_bytes):
-                    # Wait for the next request, or for the client to close. If the client closes first, TIME_WAIT
-                    # falls on the client, and no reset can cut off the reply.
+                    # Wait for the next request, or for the client to close. Letting the client close first leaves the
+                    # TIME_WAIT state on the client's side. It also avoids a TCP reset, which could cut off the reply.
                     first_bytes = await _read_when_readable(stream)
                     if not first_bytes:
                         break
@@ -342,7 +342,8 @@ class TcpServer:
             if error.head == JOIN_MAGIC:
                 await self.invitation_handler(stream, source)
                 return False
-            # Pass the invalid bytes to the handler, so that it logs them with their source, as for an invalid datagram.
+            # The client does not speak this protocol. Pass its first bytes to the request handler anyway, because the
+            # handler logs invalid messages with their source.
             await self._handle_request(error.head, source)
             raise
 
@@ -370,14 +371,14 @@ class TcpServer:
     def _evict_idle_connection(
         self, newcomer: _InboundConnection, resource_usage_of: Callable[[_InboundConnection], int]
     ) -> None:
-        """Closes one idle connection to make room for `newcomer`.
+        """Closes one idle connection to make room for `newcomer`, when memory or connections have run out.
 
-        A connection counts as idle unless the server is answering its request. `resource_usage_of` returns how much of
-        the scarce resource (memory, or one connection) a connection uses. The server picks the host that uses the most
-        in total, and closes that host's heaviest idle connection. In a tie, it closes the oldest connection.
+        A connection is idle unless its request is being answered. `resource_usage_of` returns a connection's share of
+        the scarce resource. The server picks the host that uses the most in total, and closes that host's largest idle
+        connection, or the oldest in a tie.
 
         Raises:
-            _ServerFull: no other connection is idle, or `newcomer` ranks above all idle connections for eviction.
+            _ServerFull: no other connection is idle, or these rules would pick `newcomer` itself.
         """
         usage_by_host: Counter[str] = Counter()
         for connection in self._connections:
@@ -413,8 +414,9 @@ async def _open_tcp_connection(to: Address, scope_id: int, source: str) -> trio.
     flowinfo_and_scope = (0, scope_id) if family == socket.AF_INET6 else ()
     raw_sock = socket.socket(family, socket.SOCK_STREAM)
     limit_tcp_segment_size(raw_sock)
-    # Enable the ICMP error queue while connecting. A TCP reset and a forged ICMP "port unreachable" give the same
-    # errno, and only the queue tells them apart.
+    # The caller wants to know whether the target really refused the connection with a TCP reset. An ICMP "port
+    # unreachable", which can be forged, gives the same errno. Enable the socket's ICMP error queue to tell the two
+    # apart.
     reports_icmp_errors = set_icmp_error_reporting(raw_sock)
     sock = trio.socket.from_stdlib_socket(raw_sock)
     try:

@@ -27,21 +27,20 @@ MAX_DATAGRAMS_PER_TURN = 64
 RECEIVE_BYTES = 2048
 # Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
 RECEIVE_BUFFER = 1 << 20
-# Size of the kernel's send buffer in bytes. Datagrams to powered-off machines stay in the buffer until ARP gives up,
-# and must leave room for failure-detection pings.
+# Size of the kernel's send buffer in bytes. It is large because datagrams to powered-off machines occupy it until ARP
+# gives up. Pings to other nodes must still fit meanwhile.
 SEND_BUFFER = 1 << 20
 # Maximum number of stale datagrams to discard at once, so that a flood cannot keep the discarding loop running. It is
 # more than the receive buffer can hold.
 MAX_DISCARDED_DATAGRAMS = 1 << 14
-# Length of the TCP listen backlog, which must be enough for many nodes joining at once. It must also hold up to 90
-# connections from each `shoal supervise --stop-first` process, which checks in this way that a machine with a hung
-# agent is still up. A full backlog would make the machine look down.
+# Length of the TCP listen backlog. It must be enough for many nodes that join at once. It also fills up while the agent
+# hangs: each `shoal supervise --stop-first` process then connects up to 90 times, to check that the machine is still
+# up. With a full backlog, the machine would look down.
 BACKLOG = 1024
 # Number of attempts to find a port that is free for both UDP and TCP, if port 0 is requested.
 FREE_PORT_ATTEMPTS = 16
-# The TCP maximum segment size. It keeps TCP packets no larger than the largest gossip datagram, given that a TCP header
-# is 12 bytes longer than a UDP header. Some tunnels drop larger packets without sending the ICMP message that path MTU
-# discovery needs.
+# The TCP maximum segment size. Some tunnels silently drop large packets, which defeats path MTU discovery. So TCP
+# packets are kept no larger than gossip's largest UDP packet. A TCP header is 12 bytes longer than a UDP header.
 SEGMENT_BYTES = DATAGRAM_BYTES - 12
 
 
@@ -86,7 +85,8 @@ class UdpSocket:
     def read_delivery_errors(self) -> list[UndeliveredPacket]:
         """Returns the ICMP errors received for sent datagrams, or an empty list if the system does not report them.
 
-        If the errors cannot be read, reporting is switched off, because an unread error would keep the socket readable.
+        If reading the errors fails, this switches error reporting off. An unread error would otherwise make the socket
+        poll as readable forever.
         """
         if not self._reports_icmp_errors:
             return []
@@ -177,7 +177,7 @@ def unbound_udp_and_tcp() -> tuple[UdpSocket, socket.socket]:
 def limit_tcp_segment_size(sock: socket.socket) -> None:
     """Sets the maximum segment size (TCP_MAXSEG) of a TCP socket. Must be called before it connects or accepts.
 
-    The size is announced in the handshake, so the peer observes it too, whichever release of shoal the peer runs.
+    TCP announces the size in its handshake, so the limit also applies to what the peer sends, even on an older release.
     """
     # Ignore a failure, because some systems refuse this option on a socket that is not connected yet.
     with contextlib.suppress(OSError):

@@ -16,10 +16,13 @@ VOUCHER_BYTES: int = _VOUCHER_LAYOUT.size
 
 @attrs.frozen(kw_only=True)
 class InvitationVoucher:
-    """The values with which a new machine and the inviting agent authenticate each other."""
+    """The part of a join token with which a new machine fetches the cluster's encryption key from an agent.
+
+    The machine recognises the agent by `fingerprint`, and proves with `secret` that it was invited.
+    """
 
     key_id: str
-    """The id of the cluster key. A machine that already has a key with this id knows that it has joined before."""
+    """The id of the cluster's encryption key. A machine that already has this key has joined the cluster before."""
     fingerprint: bytes
     """The SHA-256 of the inviting agent's certificate."""
     secret: bytes = attrs.field(repr=False)
