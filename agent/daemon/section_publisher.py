@@ -59,16 +59,18 @@ class SectionPublisher:
                 self._claims_gossiped_at[member.node_id] = time.monotonic()
         elif change.section in (None, SectionKind.RECORD) and (record := member.sections.get(SectionKind.RECORD)):
             # The member's state or labels have changed, so check again which release it runs.
-            version = decode_agent_version(record.payload) or ""
-            for members_without_feature, first_release in (
-                (self._without_direct_updates, DIRECT_UPDATES_SINCE),
-                (self._without_batches, BATCHES_SINCE),
-            ):
-                if is_older(version, first_release):
-                    members_without_feature.add(member.node_id)
-                else:
-                    members_without_feature.discard(member.node_id)
+            self._record_supported_update_formats(member.node_id, decode_agent_version(record.payload) or "")
         self._driver.node.use_batches(is_on=not self._without_batches)
+
+    def _record_supported_update_formats(self, node_id: bytes, agent_version: str) -> None:
+        for members_without_feature, first_release in (
+            (self._without_direct_updates, DIRECT_UPDATES_SINCE),
+            (self._without_batches, BATCHES_SINCE),
+        ):
+            if is_older(agent_version, first_release):
+                members_without_feature.add(node_id)
+            else:
+                members_without_feature.discard(node_id)
 
     def _sends_claims_by_gossip(self, member: Member) -> bool:
         """Returns True if a member spreads changes of its claims by gossip, because it cannot send them directly.
