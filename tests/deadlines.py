@@ -2,11 +2,11 @@
 
 `--timeout 0` turns the timeouts off, which is useful in a debugger.
 
-pytest-timeout raises a failure once, in whatever code is running. This plugin adds three things, so that a test that
-times out still cleans up:
+On a timeout, pytest-timeout raises one exception from a SIGALRM handler. That is not enough for a test to clean up, so
+this plugin adds three things:
 
-- If the alarm interrupts trio's internals, all tasks are cancelled, as after Ctrl-C. An exception there would abandon
-  them.
+- An exception inside trio's own code would skip the cleanup of all tasks. If the alarm interrupts that code, this
+  plugin cancels the tasks instead.
 - The alarm repeats, because a `finally` block may also hang, and because Hypothesis reruns a failed example.
 - The teardown gets a new timer, because pytest-timeout stops its timer at any failure.
 """
@@ -21,8 +21,8 @@ import trio
 # The timeout in seconds for one step of a test that does not check timing, such as waiting for an agent to start. A
 # passing test needs much less, except on a loaded machine.
 PATIENCE = 45.0
-# The timeout in seconds for a test and its fixtures, by pytest marker. The first marker listed here that the test has
-# applies. Each value is a few times what the slowest test with that marker takes on two busy cores.
+# The timeout in seconds for a test and its fixtures, by pytest marker. If a test has several of these markers, the
+# first entry wins. Each value is a few times the duration of the slowest such test on two busy cores.
 LIMITS = {"soak": 7200, "big": 3600, "long": 600}
 USUAL_LIMIT = 300
 # The seconds that a timed-out test gets to clean up before the alarm fires again.
@@ -82,16 +82,18 @@ def _is_in_trio():
 
 
 def _make_trio_safe_alarm_handler(raise_timeout):
-    """Returns a SIGALRM handler that calls `raise_timeout`, the handler of pytest-timeout, without breaking trio.
+    """Wraps `raise_timeout`, the SIGALRM handler of pytest-timeout, so that trio tasks can clean up after a timeout.
 
-    An exception inside trio's internals would abandon all tasks. So the first alarm that interrupts those internals
-    schedules `raise_timeout` on the event loop instead.
+    If the timeout exception were raised inside trio's own code, trio would crash without unwinding its tasks. So the
+    first time that an alarm interrupts trio's code, the wrapper raises the exception later, from an event loop
+    callback.
     """
     has_cancelled_tasks = False
 
     def handle_alarm(signal_number, frame):
         nonlocal has_cancelled_tasks
-        # trio marks its internals as protected from KeyboardInterrupt ("ki").
+        # Check whether the alarm has interrupted trio's own code. trio marks that code as protected from
+        # KeyboardInterrupt, which it abbreviates as "ki".
         if not has_cancelled_tasks and _is_in_trio() and trio.lowlevel.currently_ki_protected():
             has_cancelled_tasks = True
             trio.lowlevel.current_trio_token().run_sync_soon(fail_all_tasks, signal_number, frame)
@@ -100,7 +102,8 @@ def _make_trio_safe_alarm_handler(raise_timeout):
 
     def fail_all_tasks(signal_number, frame):
         _print_task_stacks(trio.lowlevel.current_root_task())
-        # This exception cancels all tasks, as any exception from a `run_sync_soon` callback does in trio.
+        # This function runs as a trio callback. When a callback raises an exception, trio cancels all tasks, which lets
+        # them clean up.
         raise_timeout(signal_number, frame)
 
     return handle_alarm

@@ -87,7 +87,8 @@ def openapi() -> str:
             return json.dumps(value)
         lines = []
         for key, item in value.items():
-            # Expand "components" one level further, because the schemas are nested one level deeper than the paths.
+            # Each path and each schema should get its own line. The schemas are nested one level deeper, under
+            # "components", so do not count that level.
             item_depth = depth if key == "components" else depth - 1
             lines.append(f"{json.dumps(key)}: {format_json(item, item_depth)}")
         return "{\n" + ",\n".join(lines) + "\n}"

@@ -93,7 +93,7 @@ RANK_KEY_MEANINGS = {
 def _list_rank_key_names(policy, scorer) -> list[str]:
     """Returns the names of the criteria by which nodes are ranked under this policy, most important first.
 
-    The request is a mock, which enables as many optional criteria as possible.
+    Some criteria apply only to certain requests. To list as many as possible, this function uses a mock as the request.
     """
     from shoal.placement.rules.rank_keys import rank_keys
 
@@ -107,7 +107,8 @@ def rank_keys() -> str:
     from shoal.placement.rules.need_score import NeedBasedScorer
 
     names = _list_rank_key_names(Policy.agent, Mock(spec=NeedBasedScorer))
-    # Insert these ranking criteria by hand. They are mutually exclusive, so no single request has all three.
+    # Add three ranking criteria that are missing from `names`. Each applies to a different kind of request, so no
+    # single sample request could produce them all.
     names[2:2] = "packing", "spreading", "gpus_free"
     names.insert(2, "transient")
     names[:0] = "real_gpu", "minor_card"
@@ -115,7 +116,10 @@ def rank_keys() -> str:
 
 
 def banded_keys() -> str:
-    """Returns a Markdown table of the criteria by which the policy `banded` ranks nodes, without the first two."""
+    """Returns a Markdown table of the criteria by which the placement policy named "banded" ranks nodes.
+
+    The first two criteria are omitted, because they are the same as in the default policy.
+    """
     from shoal.placement import Policy
 
     names = _list_rank_key_names(Policy.banded, Mock())[2:]
@@ -132,7 +136,8 @@ def score_terms() -> str:
     def format_points(points: dict[str, int]) -> str:
         return ", ".join(f"{name} {number}" for name, number in points.items())
 
-    # The points for TurboQuant support depend on the context length. The first tier has the most, the last the fewest.
+    # A node scores points for supporting TurboQuant, and the number depends on the task's context length. Take the
+    # highest and the lowest numbers, to show their range in the manual.
     _, most_verified, most_announced = apple_turboquant.TURBOQUANT_POINTS[0]
     _, least_verified, least_announced = apple_turboquant.TURBOQUANT_POINTS[-1]
     turboquant = (

@@ -1,8 +1,8 @@
 """Generates the tables of the gossip protocol's byte layout in `docs/internals/protocol.md`.
 
 Type numbers, field widths and the order of fields come from the code in `gossip/wire/`. Field names come from the
-trailing comment of each `struct.Struct` there. A new type of message or item raises KeyError until it is described in
-this file.
+trailing comment of each `struct.Struct` there. When the protocol gains a message type or an item type, describe it in
+this file too, or the generation fails with KeyError.
 """
 
 import inspect

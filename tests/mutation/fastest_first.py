@@ -9,8 +9,8 @@ from pathlib import Path
 # The file of recorded test durations. It is created only in the temporary copy of the repository in which mutants are
 # tested.
 TIMES = Path(__file__).with_name("times.json")
-# Test durations are rounded down to a multiple of this value for sorting. Tests of similar duration then keep their
-# order, and can still share their module's fixtures.
+# Tests are sorted by their duration, rounded down to a multiple of this value. The rounding keeps similarly fast tests
+# of one module together, so that they can share module-scoped fixtures.
 STEP_SECONDS = 0.25
 
 # The recorded duration of each test in seconds, by pytest node id.

@@ -111,8 +111,8 @@ def _is_keyword_only_marker(node):
 def _find_possible_mutations(source):
     """Returns all possible mutations of the source code, grouped by the span of text that they change.
 
-    Each mutation is a tuple of the operator, the syntax node's position in the tree walk, and the index of the
-    operator's variant.
+    Each mutation is a tuple (operator, node number, variant number). The node number says which node of the syntax tree
+    to change. The variant number selects one of the changes that the operator can make there.
     """
     operators = [_DropCondition(), *(OperatorProvider()[name]() for name in OPERATORS)]
     places = defaultdict(list)
@@ -127,8 +127,8 @@ def _find_possible_mutations(source):
 def _apply_mutation(source, operator, number, index):
     tree = get_ast(source)
     code = _SingleNodeMutator(operator, list(ast_nodes(tree))[number], index).walk(tree).get_code()
-    # Replace cosmic-ray's placeholder exception class with a built-in class. The placeholder is undefined in the
-    # mutated module, so its `except` clause would turn any exception into a NameError.
+    # To disable an `except` clause, cosmic-ray makes it catch `CosmicRayTestingException`. That name is undefined in
+    # the mutated module, and would cause a NameError. Use a built-in exception that hardly ever occurs instead.
     return code.replace("CosmicRayTestingException", "FloatingPointError")
 
 

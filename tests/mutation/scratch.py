@@ -43,8 +43,9 @@ class Scratch:
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
         (packages / "shoal").symlink_to(self.tree)
-        # Make the current environment's libraries importable. Python ignores the .pth files inside a folder that is
-        # added this way, so the editable installation of the real shoal stays hidden.
+        # Let the new virtual environment import the third-party libraries of the current one. The unmutated shoal does
+        # not become importable: it is installed through a .pth file, and Python does not process .pth files
+        # recursively.
         (packages / "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n")
         # Create the `shoal` command, which pip would otherwise have installed.
         script = self._python.with_name("shoal")

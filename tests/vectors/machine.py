@@ -167,7 +167,8 @@ class PretendNvml:
         if key in self._calls:
             return self._decode_result_or_raise(self._calls[key])
 
-        # Give default results for the calls that need no configuration. A machine with no NVML results has no NVML.
+        # The machine's description has no result for this call, so use a default. If the description has no NVML
+        # results at all, behave as if the library were not installed.
         if name == "nvmlInit":
             if not self._calls:
                 raise NvmlFault(LIBRARY_NOT_FOUND)
@@ -250,8 +251,8 @@ class Pretend:
     def __init__(self, given):
         """Builds the fakes from `given`, the dict that describes the machine."""
         self.given = dict(given)
-        # Create a file for each program that has a configured result, so that detection finds the program installed. A
-        # recorded `nvidia-smi --query...` is the exception, and creates no file.
+        # Hardware detection runs a program only if its file exists, so create a file for each command in the
+        # description. Commands that begin with `nvidia-smi --query` get no file.
         for key in given:
             if key.startswith("cmd:") and not key.startswith("cmd:nvidia-smi --query"):
                 program = key[4:].split()[0]

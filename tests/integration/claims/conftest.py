@@ -116,8 +116,8 @@ class Lab:
     def waiting(self):
         """Returns the claim ids of all requests that are waiting for resources in some node's wait queue.
 
-        Identical requests share one queue entry, and all of their ids are returned. A leftover queue entry that no
-        request uses any more also contributes its claim id.
+        Identical requests share one queue entry, but each has its own id in the result. If a queue entry has outlived
+        all of its requests, the entry's id is included, so that tests notice the leak.
         """
         queue_entries = [entry.request for name in self._agents for entry in self.books(name).wait_queue]
         queued_group_ids = {entry.ticket for entry in queue_entries}
@@ -137,9 +137,10 @@ class Lab:
             await trio.sleep(0.005)
 
     async def until_empty(self):
-        """Waits until no node has a claim or a wait queue entry.
+        """Waits until no node has a claim or a wait queue entry, and fails the test after 5 s.
 
-        Fails after 5 s, which is too soon for a leaked queue entry or an unconfirmed claim to expire by itself.
+        A leaked claim or queue entry would eventually expire by itself. The timeout is short so that this cannot hide
+        the leak.
         """
         with trio.move_on_after(5):
             await self.until(lambda: not self.held() and not self.waiting())
@@ -148,10 +149,10 @@ class Lab:
 
 @pytest.fixture
 def open_lab(tmp_path):
-    """Returns a function that starts a test cluster for `async with`, such as `open_lab(a=0, b=2)`.
+    """Returns a function that starts a test cluster, for use in `async with`.
 
-    Each keyword gives a node's name and its number of GPUs, except that `has_key=True` encrypts the gossip. The test
-    fails if any agent logs an error.
+    For example, `open_lab(a=0, b=2)` starts node "a" without GPUs and node "b" with two GPUs. Pass `has_key=True` to
+    encrypt the gossip. The test fails if any agent logs an error.
     """
 
     @contextlib.asynccontextmanager

@@ -9,7 +9,7 @@ from tests.deadlines import PATIENCE
 def _in_empty_directory(tmp_path, monkeypatch):
     """Runs each test in an empty directory, so that no command mistakes an argument for the name of a local file.
 
-    For example, `pip install .` leaves a folder named `build` in the repository.
+    For example, the argument "build" could otherwise match the folder that `pip install .` leaves in the repository.
     """
     monkeypatch.chdir(tmp_path)
 

@@ -1,7 +1,7 @@
-"""Adapters for every entry point of shoal that chooses nodes: functions, methods, API calls and commands.
+"""Adapters that let one test case run against every function, API call and command of shoal that chooses nodes.
 
-`ENTRIES` lists the adapters. Each adapter takes the running `cluster` of `agents.py` and the `arguments` of a test
-condition from `ways.py`. It calls its entry point, and returns an `Outcome` with the chosen nodes and the warnings.
+Each adapter takes a running test cluster and the arguments of a request for nodes. It makes the request, and returns
+the chosen nodes and any warnings. `ENTRIES` lists the adapters, and `ways.py` has the test cases.
 """
 
 import contextlib
@@ -33,11 +33,12 @@ AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
 
 
 class Entry(NamedTuple):
-    """A function, method, API call or command of shoal that chooses nodes, and how a test calls it.
+    """One way to ask shoal for nodes in a test: through a function, a client method, an API call or a command.
 
-    `call(cluster, arguments)` returns the chosen nodes and the warnings. `takes` names the arguments that `call`
-    supports. `needs_amount` is true if the request must ask for some resource, such as CPUs. `accepts(condition)`
-    returns False for any further test conditions that this entry point does not support.
+    - `call(cluster, arguments)` makes the request, and returns the chosen nodes and any warnings.
+    - `takes` lists the names of the supported arguments.
+    - `needs_amount` is true if the request must ask for some resource, such as CPUs.
+    - `accepts(test_case)` returns False if a test case must be skipped for another reason.
     """
 
     name: str
@@ -52,17 +53,20 @@ def node_names(nodes):
 
 
 def has_json_arguments(condition):
-    """Returns True if all arguments of the test condition are strings, integers or dicts, which JSON can carry."""
+    """Returns True if the test case's request can be sent as JSON: all its arguments are strings, integers or dicts."""
     return all(isinstance(value, str | int | dict) for value in condition.given.values())
 
 
 def lacks_task_or_requirement(condition):
-    """Returns False if the test condition passes both the arguments `task` and `require`."""
+    """Returns True if the test case's request has at most one of the two arguments `task` and `require`."""
     return not {"task", "require"} <= set(condition.given)
 
 
 def move_copies_to_count_option(arguments):
-    """Returns a copy of the arguments with `copies` moved to `options["count"]`, which is where queries take it."""
+    """Returns the arguments with the key `copies` (the number of nodes wanted) moved to `options["count"]`.
+
+    Read-only calls such as `find` expect the number there. The original dict is not changed.
+    """
     arguments = dict(arguments)
     if "copies" in arguments:
         arguments["options"] = {**arguments.get("options", {}), "count": arguments.pop("copies")}
@@ -75,7 +79,8 @@ def move_copies_to_count_option(arguments):
 def call_library_function(function, node_format, cluster, arguments):
     """Calls a function of `shoal.placement` on the cluster's nodes, and returns the chosen nodes and warnings.
 
-    `node_format` selects the format in which the nodes are passed: "view", "records" or "members".
+    `node_format` says how the nodes are passed: as a cluster snapshot ("view"), as that snapshot's node records
+    ("records"), or as the result of `Client.members()` ("members").
     """
     nodes = cluster.nodes[node_format]
 
@@ -105,15 +110,19 @@ def call_library_function(function, node_format, cluster, arguments):
 
 
 def can_run_on_client_nodes(condition):
-    """Returns True if the placement library can evaluate the test condition on nodes from `Client.members()`.
+    """Returns True if the test case can run with a node list that comes from `Client.members()`.
 
-    The library refuses such nodes for conditions that depend on how much of their resources is claimed.
+    Some test cases need to know how much of each node's resources is already claimed. The placement library refuses to
+    evaluate those cases on such a list.
     """
     return condition.way not in ("amount of a Task", "amount in a field", "model of a map")
 
 
 def library_entry_points():
-    """Yields an entry point for each node-choosing function of `shoal.placement`, with each format of the nodes."""
+    """Yields a test adapter for each function of `shoal.placement` that chooses nodes.
+
+    The functions accept their list of nodes in three formats, so each function gets three adapters.
+    """
     takes = {
         **dict.fromkeys(("select_best_node", "filter_candidates", "reasons_against"), ("task",)),
         **dict.fromkeys(("place", "explain_placement"), ("task", "options", "copies", "policy")),
@@ -137,12 +146,13 @@ def call_query_method(method, client_type, cluster, arguments):
     client_method = getattr(cluster.handles[client_type], method)
     result = cluster.finished(client_method(**move_copies_to_count_option(arguments)))
 
-    # If a keyword such as `cpus` replaces the resource amounts of a `Task`, leave the warnings of `situation` and
-    # `explain` unchecked.
+    # Detect a request that states its resources twice: in a `Task` object, and in a keyword such as `cpus`. For such a
+    # request, the test does not check the warnings of the methods `situation` and `explain`.
     has_task_object = isinstance(arguments.get("task"), placement.Task)
     replaces_task_amounts = has_task_object and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
-        # `situation` only builds the request, so choose the nodes with the placement library.
+        # The method `situation` returns a placement request without choosing nodes. Pass that request to the placement
+        # library to get the nodes.
         decision = placement.select_best_node(cluster.nodes["members"], result)
         return Outcome(node_names(decision.chosen), None if replaces_task_amounts else decision.warnings)
     if method == "explain":
@@ -200,10 +210,10 @@ def call_place_method_with_claim(cluster, arguments):
 
 
 def call_for_each_node(call, cluster, arguments):
-    """Runs the adapter `call` once for each node, with that node as its `node` argument, and merges the results.
+    """Makes the same request to each node in turn, using the function `call`, and merges the results.
 
-    The node "nas" is skipped. It accepts only work that explicitly asks for it, and naming the node would count as
-    asking.
+    The node "nas" is skipped. That node is configured to refuse work unless the request asks for it, and a request
+    addressed to the node would always count as asking.
     """
     nodes = [node for node in LABELS if node != "nas"]
     outcomes = [call(cluster, {**arguments, "node": node}) for node in nodes]
@@ -211,7 +221,7 @@ def call_for_each_node(call, cluster, arguments):
 
 
 def client_entry_points():
-    """Yields an `Entry` (a way to call shoal in a test) for each client method that chooses nodes."""
+    """Yields a test adapter for each client method that chooses nodes, so that all get the same test cases."""
     query_arguments = ("require", "options", "copies")
     find_arguments = (*query_arguments, *AMOUNTS)
     place_arguments = (*find_arguments, "task", "policy")
@@ -241,8 +251,8 @@ def client_entry_points():
             call = functools.partial(call_reserve_method, method, client_type)
             yield Entry(f"method {method} of {client_type}", argument_names, call, needs_amount=True)
 
-    # `claim` and `hold` address a single node, so call them for each node in turn. That loop skips the restricted node
-    # "nas", so leave out the test cases that ask for that node.
+    # The methods `claim` and `hold` ask one given node for resources, so call them once for each node.
+    # `call_for_each_node` never tries the node "nas", so skip the test cases that ask for that node.
     for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
         yield Entry(
             f"method {method}",
@@ -329,24 +339,21 @@ def run_shoal_command(command, cluster, arguments):
 
 
 def can_be_given_as_flags(condition):
-    """Returns True if the test condition can be passed to a command as flags.
+    """Returns True if the test case's request can be written as command-line flags.
 
-    A task's own requirement cannot be combined with `--require`, because the flag replaces the requirement in the task
-    file. The command line's own tests cover that replacement.
+    Some test cases expect both a task's own requirement and the argument `require` to apply. They are excluded, because
+    on the command line `--require` replaces the task's requirement. Other tests cover that behaviour.
     """
     return has_json_arguments(condition) and condition.way != "the task's beside require"
 
 
 def can_be_given_to_job(condition):
-    """Returns True if a job can be given the test condition: its arguments fit in JSON, and include no `fallbacks`."""
+    """Returns True if the test case's request is valid for a job: it fits in JSON, and has no `fallbacks` option."""
     return has_json_arguments(condition) and "fallbacks" not in condition.given.get("options", ())
 
 
 def api_and_command_entry_points():
-    """Yields an `Entry` (a way to call shoal in a test) for each API call and command that chooses nodes.
-
-    Commands that run a job are covered separately.
-    """
+    """Yields a test adapter for each API call and `shoal` command that chooses nodes, except commands that run jobs."""
     common_arguments = ("options", "copies", *AMOUNTS)
 
     api_queries = {"find": ("require", "selector"), "place": ("task", "policy"), "explain": ("require",)}
@@ -387,7 +394,8 @@ def reserve_nodes_for_job(kind, cluster, arguments):
     """
 
     def abort_with_job_spec(*call_arguments):
-        # Depending on the patched function, an argument is the `JobSpec` or has it in the attribute `spec`.
+        # Find the job's specification. Some of the patched functions get it as an argument, and others get an object
+        # that has it in the attribute `spec`.
         candidates = (getattr(argument, "spec", argument) for argument in call_arguments)
         raise Composed(next(spec for spec in candidates if isinstance(spec, JobSpec)))
 
@@ -414,7 +422,7 @@ def start_job(kind, cluster, arguments):
 
 
 def run_supervisor(cluster, arguments):
-    """Runs a supervisor with a fake function for starting workers, and returns the nodes that it chooses for them."""
+    """Returns the nodes on which `Client.supervise` would start a service's workers. No worker is really started."""
     arguments = dict(arguments)
     count = arguments.pop("copies", 1)
     starts = queue.Queue()
@@ -424,9 +432,9 @@ def run_supervisor(cluster, arguments):
 
 
 def can_be_supervised(condition):
-    """Returns True if the test condition can be tried on a supervisor of workers.
+    """Returns True if the test case can run against `Client.supervise`, which keeps a service's workers running.
 
-    Some node must satisfy the condition, because a supervisor without a suitable node keeps waiting and gives no
+    Test cases that no node satisfies are excluded, because `supervise` would keep waiting for a node and give no
     result.
     """
     return can_be_given_to_job(condition) and condition.can_hold and "same" not in condition.given.get("options", ())

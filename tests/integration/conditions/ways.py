@@ -1,8 +1,8 @@
 """Test cases for every syntax in which a request can constrain the choice of nodes.
 
 Most syntaxes appear twice: with a constraint that one node satisfies, and with a constraint that no node satisfies. To
-cover a new placement rule, yield a `Condition` for it here. The tests then try it at every entry point that takes its
-arguments.
+cover a new placement rule, yield a `Condition` for it here. The tests then try it on every function, API call and
+command that accepts its arguments.
 """
 
 from shoal.capabilities import parse_requirement
@@ -76,15 +76,15 @@ def requirement_conditions():
         yield Condition("requirement of a Task", {"task": Task(requirement=parsed)}, is_correct_node)
         yield Condition("requirement of a map", {"task": {"requirement": text}}, is_correct_node)
 
-        # If a request has both `task` and `require`, both must apply. Put the requirement into one of the two, and
-        # something that every node satisfies into the other.
+        # A request can state one requirement in `task` and another in `require`, and shoal must obey both. Test each
+        # argument in turn, while the other argument holds a requirement that every node satisfies.
         for task in (parsed, Task(requirement=parsed), {"requirement": text}):
             yield Condition("the task's beside require", {"task": task, "require": ALWAYS}, is_correct_node)
         for task in ("compile", infer_requirements("compile"), Task(requirement=ALWAYS), parse_requirement(ALWAYS)):
             yield Condition("require beside a task", {"task": task, "require": text}, is_correct_node)
 
-    # Pass the requirement where a task's description in English is expected. Inside a sentence, shoal may ignore the
-    # requirement if it gives a warning.
+    # The argument `task` also accepts a description in English. Pass the requirement there, first alone and then inside
+    # a sentence. shoal may ignore a requirement inside a sentence, but must then warn about it.
     for text, is_correct_node in TERMS.items():
         yield Condition("requirement as text", {"task": text}, is_correct_node)
         yield Condition("requirement as description", {"task": {"description": text}}, is_correct_node)
@@ -135,21 +135,23 @@ def resource_amount_conditions():
         for task in (command, Task(command=command), {"command": command.split()}):
             yield Condition(f"amount in the command of a {type(task).__name__}", {"task": task}, has_gpus)
 
-    # A keyword may lower the amount that the task's description asks for, but only with a warning.
+    # The description asks for 99 GPUs, but the argument `gpus` asks for one. shoal may use the lower number, but must
+    # then give a warning.
     yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, match_no_node, warning="99 GPUs")
 
 
 def _conditions_for_one_amount(keywords, demand, description, has_enough):
     """Yields test cases that request the same amount of one resource in different syntaxes.
 
-    The amount is given three times: as a dict with one keyword argument, as a `Demand`, and as a `description` in
-    English, which may be empty. `has_enough` is a predicate for the nodes that have this amount.
+    For example, `keywords` is `{"cpus": 12}`, `demand` is a `Demand` object for 12 CPUs, and `description` is "compile
+    on 12 cores". The description may be empty. `has_enough(node)` is true for the nodes that have this amount.
     """
     (resource,) = keywords
     other_resource = {"memory": "1GiB"} if resource == "cpus" else {"cpus": 1}
     yield Condition(f"amount of {resource}", keywords, has_enough)
     yield Condition("amount of a Task", {"task": Task(demand=demand)}, has_enough)
-    # A resource keyword may replace the task's whole `Demand`, but only with a warning about the dropped resource.
+    # The task asks for one resource, such as GPUs, and a keyword argument asks for another, such as CPUs. shoal may
+    # then ignore the task's resource, but must give a warning that names it.
     yield Condition("replaced amount", {"task": Task(demand=demand), **other_resource}, has_enough, warning=resource)
     if not description:
         return
@@ -188,12 +190,14 @@ def named_node_conditions():
 
 def placement_option_conditions():
     """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
-    # The unrestricted nodes are in three racks, so three copies fit into distinct racks, and four do not.
+    # Ask for each copy of the work to run in a different rack. Only three racks are available, so three copies fit and
+    # four do not.
     for copies in (3, 4):
         arguments = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
         yield Condition("anti-affinity", arguments, together=make_all_distinct_predicate("rack"))
 
-    # The option `same` requires the nodes of all copies to have the same value of a label.
+    # Ask for two copies of the work on nodes that agree in one label. For example, `same: ["rack"]` keeps both copies
+    # in one rack.
     for label in ("rack", "bays"):
         arguments = {"copies": 2, "options": {"same": [label]}}
         yield Condition("same", arguments, together=make_all_equal_predicate(label))
@@ -215,26 +219,28 @@ def placement_option_conditions():
         "prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, make_equality_predicate("bays", 2)
     )
 
-    # Copies already run in the racks a and c, so spreading must choose rack b. `only` limits this test case to the
-    # library, the methods that are tested on several client types, and the API calls.
+    # The work already runs on "desk" (rack a) and on "box" (rack c), so spreading it over racks must choose rack b. The
+    # argument `only` below limits this test case to library functions, API calls and some client methods.
     options = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
     yield Condition(
         "spread beside placed", {"options": options}, make_equality_predicate("rack", "b"), only=(" of ", "call ")
     )
 
-    # No node is in rack y, so the fallback requirement applies. Rack b exists, and rack z does not.
+    # Require rack y, which does not exist, so that shoal must use the fallback requirement. The fallback to rack b
+    # succeeds, and the fallback to rack z finds no node.
     for rack in ("b", "z"):
         arguments = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
         yield Condition("fallback", arguments, make_equality_predicate("rack", rack))
 
-    # The task's own needs still apply with a fallback. Of the two fallback racks, only rack c has this hardware.
+    # Require the nonexistent rack y, with the racks b and c as fallbacks. Only rack c has the hardware that the
+    # description names, so shoal must skip rack b.
     for description in ("train on an L40", "compile it on arm64"):
         arguments = {"task": description, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
         yield Condition(f"fallback beside {description}", arguments, make_equality_predicate("rack", "c"))
 
 
 def restricted_node_conditions():
-    """Yields test cases for the node "nas", whose setting `only_for` admits only work that explicitly asks for it."""
+    """Yields test cases for the node "nas", which is configured to accept only work that explicitly asks for it."""
     nas = make_equality_predicate("name", "nas")
     for text in ("backup", "has(backup)", "node.name=nas", "(backup | !backup), bays>=8"):
         yield Condition("only_for", {"require": text}, nas, asks=True)

@@ -86,13 +86,13 @@ KINDS = [
 
 
 class Caller:
-    """Wraps any type of client or embedded agent in the async interface of `aio.Client`.
+    """Gives any type of client or embedded agent the same async interface, so that one test can run on all types.
 
-    The wrapped object is used as its documentation says: only the methods in `kind.awaited` are awaited. A method that
-    returns an iterator becomes an async context manager, which yields an async function for fetching the next item.
+    Blocking methods become async methods. A method that returns an iterator becomes an async context manager, which
+    yields an async function for fetching the next item.
 
-    `loop` is the module `asyncio` or `trio`. The attribute `called` collects the names of the methods that the test has
-    used.
+    `kind` describes the type of client, and `loop` is the module `asyncio` or `trio`. The attribute `called` collects
+    the names of the methods that the test has used.
     """
 
     def __init__(self, kind, loop):
@@ -138,9 +138,9 @@ class Caller:
         return function(*args)
 
     async def waited(self, method, *args):
-        """Calls a waiting method of an object that the client has returned, such as a claim, and returns the result.
+        """Calls `method`, which is async for an async client and blocking otherwise, and returns the result.
 
-        The method is awaited if the client is async.
+        Use this function for the methods of objects that the client has returned, such as claims.
         """
         if self.is_async:
             return await method(*args)

@@ -17,10 +17,10 @@ GENERATION = 1000
 
 
 class AutoJoiningNode(Node):
-    """A gossip node that adds the sender of any unencrypted datagram to its members, without pinging the sender first.
+    """A gossip node that accepts any sender of an unencrypted datagram as a member at once.
 
-    Most tests start from nodes that already know each other. A test sets `meets_unknown_senders` to True to get the
-    real handling of unknown senders.
+    A real node pings an unknown sender first. Skipping that step lets tests start from nodes that already know each
+    other. To get the real behaviour, a test sets `meets_unknown_senders` to True.
     """
 
     meets_unknown_senders = False
@@ -69,7 +69,11 @@ class Kit:
         return Identity(node_id=self.id(number), generation=generation, boot_id=bytes([number]) * 8)
 
     def node(self, number: int = 1, settings: Settings | None = None, *, seed: int = 1, **changes) -> Node:
-        """Returns a gossip node that was started at time 0. Further keywords go to `Node`, except for `generation`."""
+        """Returns the gossip node with this number, already started at time 0.
+
+        The keyword `generation` sets the number that tells restarts of a node apart. Other keywords are passed to
+        `Node`.
+        """
         node = AutoJoiningNode(
             self.identity(number, changes.pop("generation", GENERATION)),
             settings or Settings.lan(),
@@ -83,10 +87,10 @@ class Kit:
     def status(
         self, number: int, rank: Rank = Rank.ALIVE, *, generation=GENERATION, incarnation=0, accusers=(), refused=()
     ):
-        """Returns a gossiped report that node `number` is alive, suspect, dead or has left, according to `rank`.
+        """Returns a gossip report about the state of node `number`. `rank` is that state: alive, suspect, dead or left.
 
-        `accusers` are the numbers of the nodes whose probes of a suspect failed. `refused` are the accusers that got
-        "connection refused".
+        For a suspected node, `accusers` lists the numbers of the nodes that failed to reach it. `refused` lists those
+        among them that got "connection refused".
         """
         accuser_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in accusers))
         refused_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in refused))

@@ -44,8 +44,8 @@ class HttpClient:
             head.setdefault("content-length", str(len(body)))
         lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in head.items())
         await self.raw(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode() + body)
-        # Give h11 a dummy request, only to advance its state machine. h11 would reject the invalid URLs that some tests
-        # send.
+        # h11 parses a response only after it has seen a request. The real request bypassed h11, which would reject the
+        # invalid URLs of some tests, so give h11 a dummy request.
         self.http.send(h11.Request(method=method, target="/", headers=[("host", self.host)]))
         self.http.send(h11.EndOfMessage())
 

@@ -1,6 +1,7 @@
-"""A harness for the decision logic of one supervisor, without threads or I/O, and builders of its inputs.
+"""A harness for the decision logic of a supervisor, the component that keeps a service's workers running.
 
-A test sets the workers and free nodes by hand, advances the time, and checks which actions the supervisor takes.
+A test sets the workers and free nodes by hand, advances the time, and checks which actions the supervisor takes. No
+threads or I/O are involved.
 """
 
 from shoal.agent.client.values import Worker
@@ -33,7 +34,7 @@ def worker(instance, state="ready", *, started=1, **labels):
 
 
 def new(instance, state="ready"):
-    """Returns a `Worker` that runs revision 1 of the service's command, the target of a rolling update."""
+    """Returns a `Worker` that already runs the new version (revision 1) of its service during a rolling update."""
     return worker(instance, state, started=2, revision=1, digest="new")
 
 
@@ -43,7 +44,7 @@ def sick(instance, health):
 
 
 def supervisor(instance, started, count=3, **labels):
-    """Returns the entry with which a supervisor that wants `count` workers appears in the service's listing."""
+    """Returns the gossiped record of a supervisor, a process that keeps `count` workers of a service running."""
     row = worker(instance, started=started, **{"revision": 0} | labels)
     return row._replace(labels={"count": count, **row.labels})
 
@@ -72,13 +73,13 @@ class Scene:
         self.is_busy = is_busy
         # The nodes that could fit a worker once the other work on them has finished.
         self.suits = "abcd"
-        # The nodes that take no new workers, each with the reason.
+        # Maps each node that cannot take new workers to the reason, such as `NodeUnavailability.DEAD`.
         self.closed = {}
         # The nodes on which a stopped worker still holds its resources.
         self.vacating = ()
-        # The id of the supervisor's own node if that node has lost contact with all other nodes, or else None.
+        # To simulate a network partition that cuts off the local node, a test sets this attribute to that node's id.
         self.isolated_on = None
-        # Further fields for the supervisor's input (`ServiceView`), such as `has_requests`.
+        # Extra inputs for the decision logic, as fields of `ServiceView`. An example is `{"has_requests": True}`.
         self.demand = {}
 
         # All messages that the supervisor has reported, including its warnings.
@@ -99,7 +100,8 @@ class Scene:
             view = ServiceView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
             view = view._replace(other_users=self.other_users, **self.demand)
             actions += self.core.reconcile(view, self.now, self.origins)
-            # If the supervisor is asking for free nodes, answer in the same time step.
+            # Before it starts a worker, the decision logic asks which nodes have free capacity. A real agent would
+            # answer later, but this harness answers at once.
             if search := self.core.pending_search:
                 actions += self.core.handle_search_result(self._search_free_nodes(search), self.now)
             self.now += STEP
@@ -114,7 +116,10 @@ class Scene:
         return self.found(search, FreeNodes(names_by_id, "no GPU is free", self.is_busy, in_place_nodes))
 
     def found(self, _search, free):
-        """Returns the result of the supervisor's search for free nodes. Subclasses override this hook to alter it."""
+        """Returns `free`, the nodes with capacity for a worker, unchanged.
+
+        Subclasses override this to fake other results.
+        """
         return free
 
     def told(self, actions):

@@ -76,7 +76,8 @@ class VirtualThreads:
         Returns the semaphore on which that thread must block.
         """
         gate = threading.Semaphore(0)
-        # Wake the test's own thread at the hang timeout at the latest, so that a hung test fails.
+        # Limit how long the test's main thread can wait. If the test hangs, that thread then wakes up and fails the
+        # test.
         is_test_thread = threading.current_thread() not in self.threads
         latest_wake_time = _HANG_TIMEOUT_SECONDS if is_test_thread else math.inf
         self._waiters.append(_WaitingThread(gate, predicate, min(self.now + seconds, latest_wake_time)))

@@ -141,9 +141,9 @@ class Machine:
         return self.home / ".local/state/shoal/installed" / self.id / name
 
     def stored(self):
-        """Returns (port, is_trial) for each saved version of the installed `shoal publish` command.
+        """Returns a pair for each saved version of the installed `shoal publish` command.
 
-        `is_trial` is true for a new version that will be rolled back if it fails.
+        The pair holds the command's port, and whether the version is still new and will be rolled back if it fails.
         """
         return [(int(line.words[3]), line.is_trial) for line in unit.UserUnit(self.folder()).read_commands().lines]
 
@@ -167,8 +167,8 @@ class Machine:
             os.chdir(self.home)
             os.environ.clear()
             os.environ.update(PATH=f"{self.root}/bin:{os.defpath}", XDG_SESSION_ID="of systemd", ONLY_OF_SYSTEMD="")
-            # Disable garbage collection, because finalising an inherited file object would close its descriptor number
-            # a second time.
+            # The next lines close all inherited file descriptors, and reuse their numbers. Disable garbage collection,
+            # because collecting an inherited file object would close whichever file now has its number.
             gc.disable()
             os.closerange(3, 1024)
             journal_files = [(self.state / "journal").open("a") for _ in range(2)]
@@ -268,7 +268,8 @@ def machine(monkeypatch, capfd):
         return Path(path if path.startswith(str(root)) else f"{root}{path}")
 
     monkeypatch.setenv("PATH", f"{root}/bin:{os.defpath}")
-    # The installer must remove this variable, as the fake systemctl fails if it is set.
+    # Set a wrong D-Bus address, to check that the installer removes the variable. The fake systemctl fails if the
+    # variable is still set.
     monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", "of another user, as after su")
     monkeypatch.chdir(root)
     monkeypatch.setattr(pwd, "getpwuid", lambda _: SimpleNamespace(pw_name="ann", pw_dir=str(machine.home)))

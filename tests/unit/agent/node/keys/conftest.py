@@ -14,10 +14,13 @@ OLD = b"\1" * 32
 
 
 class Cluster:
-    """The encryption key managers of several nodes, with simulated gossip between them.
+    """A fake cluster in which each node has a real manager of encryption keys, and gossip is simulated.
 
-    Each node is identified by a number below 256. By that number, `nodes` holds its key manager, `sections` the key
-    report that it gossips, and `states` its membership state, such as alive or dead.
+    Each node has a number below 256, which is its key in three dicts:
+
+    - `nodes` holds each node's key manager.
+    - `sections` holds the report about its keys that each node gossips.
+    - `states` holds each node's membership state, such as alive or dead.
     """
 
     def __init__(self):
