@@ -103,18 +103,23 @@ def main() -> int:
     if importlib.util.find_spec("atheris") is None:
         print("atheris is not installed in this environment: pip install atheris", file=sys.stderr)
         return 2
+    return 0 if fuzz_targets_in_turn(chosen, options.seconds, options.corpus) else 1
+
+
+def fuzz_targets_in_turn(names: list[str], seconds: int, corpus: Path | None) -> bool:
+    """Fuzzes each named target for `seconds`, and returns True if no failure was found.
+
+    Inputs that reach new code are kept in the folder `corpus`, if one is given.
+    """
     with tempfile.TemporaryDirectory(prefix="shoal-fuzz-") as directory:
         failures_dir = Path(tempfile.mkdtemp(prefix="shoal-found-"))
         # Put the fuzzing processes' temporary files into a directory that is deleted afterwards, because libFuzzer
         # exits without cleaning up.
         os.environ["TMPDIR"] = directory
-        results = [
-            fuzz_in_subprocess(name, options.seconds, options.corpus or Path(directory), failures_dir)
-            for name in chosen
-        ]
+        results = [fuzz_in_subprocess(name, seconds, corpus or Path(directory), failures_dir) for name in names]
         if all(results):
             failures_dir.rmdir()
-        return 0 if all(results) else 1
+        return all(results)
 
 
 if __name__ == "__main__":

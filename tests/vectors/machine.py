@@ -61,21 +61,25 @@ class PretendReader:
 
         # Register the symbolic links first, in order of depth, because other paths may lead through them.
         for path in sorted(paths, key=lambda path: path.count("/")):
-            value = description[path]
-            if _is_dict_with_key(value, "symlink"):
-                real_path = self._resolve_symlinks(path, last=False)
-                self._links[real_path] = value["symlink"]
-                self._add_to_parent_listings(real_path)
+            if _is_dict_with_key(description[path], "symlink"):
+                self._add_symlink(path, description[path]["symlink"])
 
         for path in paths:
             value = description[path]
-            if value is None or _is_dict_with_key(value, "symlink"):
-                continue
-            real_path = self._resolve_symlinks(path)
-            self._entries[real_path] = decode_file_content(value)
-            self._add_to_parent_listings(real_path)
-            if _is_dict_with_key(value, "dir"):
-                self._children.setdefault(real_path, set()).update(value["dir"])
+            if value is not None and not _is_dict_with_key(value, "symlink"):
+                self._add_file_or_directory(path, value)
+
+    def _add_symlink(self, path, target):
+        real_path = self._resolve_symlinks(path, last=False)
+        self._links[real_path] = target
+        self._add_to_parent_listings(real_path)
+
+    def _add_file_or_directory(self, path, content):
+        real_path = self._resolve_symlinks(path)
+        self._entries[real_path] = decode_file_content(content)
+        self._add_to_parent_listings(real_path)
+        if _is_dict_with_key(content, "dir"):
+            self._children.setdefault(real_path, set()).update(content["dir"])
 
     def _add_to_parent_listings(self, path):
         """Adds `path` to the listing of its parent directory, and does the same for each of its ancestors."""

@@ -28,28 +28,26 @@ def agent_thread(directory, name, labels, seeds=()):
 
 @contextlib.contextmanager
 def running_cluster(directory, labels_by_name):
-    """Runs one agent for each node in `labels_by_name`, and yields a namespace with clients of the first agent.
+    """Runs a test cluster with one agent for each node in `labels_by_name`, and connects clients to the first agent.
+
+    Yields a namespace with these attributes:
 
     - `directory` is the folder of the agents' sockets.
     - `client` is a blocking client.
     - `handles` maps the name of each type of client to an instance.
     - `nodes` has the cluster's nodes in each of the three formats that the placement library accepts.
-    - `finished(result)` runs `result` if it is a coroutine, and returns the value.
+    - `finished(result)` runs `result` if it is a coroutine, and returns the value. With it, a test can call blocking
+      and async clients in the same way.
     """
     # Reset the logging configuration. After another test has used `capture_logs`, the agents would otherwise log into
     # the JSON output of the commands under test.
     structlog.reset_defaults()
     with contextlib.ExitStack() as stack:
-        agents = []
-        for name, labels in labels_by_name.items():
-            agents.append(stack.enter_context(agent_thread(directory, name, labels, seeds=agents)))
+        agents = _start_agents_and_wait_for_gossip(stack, directory, labels_by_name)
+        first_agent = agents[0]
 
-        # Wait until every agent has the labels and the measurements of all nodes. Every test node has the label "lab",
-        # and `node.age` is the age of a node's measurements.
-        for agent in agents:
-            agent.wait(len(labels_by_name), PATIENCE, requirement="lab, has(node.age)")
-
-        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
+        # Connect a blocking and an async client. Each also gets a replica, which keeps a local copy of the node list.
+        client = stack.enter_context(Client(first_agent.socket_path, PATIENCE))
         asyncio_runner = stack.enter_context(asyncio.Runner())
         async_client = aio.Client(client.socket_path, PATIENCE)
         clients = {
@@ -62,13 +60,29 @@ def running_cluster(directory, labels_by_name):
         def run_if_coroutine(result):
             return asyncio_runner.run(result) if inspect.iscoroutine(result) else result
 
-        view = agents[0].view
+        cluster_snapshot = first_agent.view
         yield SimpleNamespace(
             directory=directory,
             client=client,
-            handles=clients | {"embedded": agents[0]},
-            nodes={"view": view, "records": view.records, "members": client.members()},
+            handles=clients | {"embedded": first_agent},
+            nodes={"view": cluster_snapshot, "records": cluster_snapshot.records, "members": client.members()},
             finished=run_if_coroutine,
         )
         for open_client in clients.values():
             run_if_coroutine(open_client.close())
+
+
+def _start_agents_and_wait_for_gossip(stack, directory, labels_by_name):
+    """Starts one agent for each node, and returns the agents once each has the labels and measurements of all nodes.
+
+    The agents stop when the `ExitStack` `stack` is closed.
+    """
+    agents = []
+    for name, labels in labels_by_name.items():
+        agents.append(stack.enter_context(agent_thread(directory, name, labels, seeds=agents)))
+
+    # Every test node has the label "lab", so this requirement matches a node once its labels have arrived.
+    # `has(node.age)` also waits for the node's measurements.
+    for agent in agents:
+        agent.wait(len(labels_by_name), PATIENCE, requirement="lab, has(node.age)")
+    return agents

@@ -83,22 +83,13 @@ def call_library_function(function, node_format, cluster, arguments):
     ("records"), or as the result of `Client.members()` ("members").
     """
     nodes = cluster.nodes[node_format]
-
-    # Convert the test's arguments, which are written for a client, to those that the library takes.
-    arguments = move_copies_to_count_option(arguments)
-    requirement = arguments.pop("require", "")
-    task_or_requirement = arguments.pop("task", requirement)
-    for name, parse in (("options", options_from_map), ("policy", policy_from_map)):
-        if isinstance(arguments.get(name), dict):
-            arguments[name] = parse(arguments[name], name)
-    if "now" in inspect.signature(function).parameters:
-        arguments["now"] = 0.0
+    task_or_requirement, keywords = _convert_to_library_arguments(function, arguments)
 
     # `reasons_against` checks a single node, which counts as chosen if there is no reason to exclude it.
     if function is placement.reasons_against:
         return Outcome([node.name for node in nodes if not function(node, task_or_requirement)], warnings=None)
 
-    result = function(nodes, task_or_requirement, **arguments)
+    result = function(nodes, task_or_requirement, **keywords)
     match result:
         case placement.Decision():
             return Outcome(node_names(result.chosen), result.warnings)
@@ -107,6 +98,22 @@ def call_library_function(function, node_format, cluster, arguments):
         case placement.Filtered():
             return Outcome(node_names(result.eligible), warnings=None)
     return Outcome(node_names(result.nodes))
+
+
+def _convert_to_library_arguments(function, client_arguments):
+    """Converts the keyword arguments of a client method to the arguments of a function of `shoal.placement`.
+
+    Returns the task or requirement, which the function takes by position, and a dict of the other arguments.
+    """
+    keywords = move_copies_to_count_option(client_arguments)
+    requirement = keywords.pop("require", "")
+    task_or_requirement = keywords.pop("task", requirement)
+    for name, parse in (("options", options_from_map), ("policy", policy_from_map)):
+        if isinstance(keywords.get(name), dict):
+            keywords[name] = parse(keywords[name], name)
+    if "now" in inspect.signature(function).parameters:
+        keywords["now"] = 0.0
+    return task_or_requirement, keywords
 
 
 def can_run_on_client_nodes(condition):
@@ -222,35 +229,45 @@ def call_for_each_node(call, cluster, arguments):
 
 def client_entry_points():
     """Yields a test adapter for each client method that chooses nodes, so that all get the same test cases."""
+    yield from _query_method_entry_points()
+    yield from _reserve_method_entry_points()
+    yield from _claim_method_entry_points()
+
+
+def _query_method_entry_points():
+    """Yields a test adapter for each read-only method that chooses nodes, such as `find`, on each type of client."""
     query_arguments = ("require", "options", "copies")
     find_arguments = (*query_arguments, *AMOUNTS)
     place_arguments = (*find_arguments, "task", "policy")
-    reserve_arguments = ("require", "options", "task", "node", "model", *AMOUNTS)
-
-    # Test the read-only methods on every type of client.
+    arguments_by_method = {
+        "find": find_arguments,
+        "find_suitable_nodes": query_arguments,
+        "place": place_arguments,
+        "situation": place_arguments,
+    }
     for client_type in ("client", "aio", "replica", "aio replica", "embedded"):
-        for method, argument_names in (
-            ("find", find_arguments),
-            ("find_suitable_nodes", query_arguments),
-            ("place", place_arguments),
-            ("situation", place_arguments),
-        ):
+        for method, argument_names in arguments_by_method.items():
             call = functools.partial(call_query_method, method, client_type)
             yield Entry(f"method {method} of {client_type}", argument_names, call)
+        # The method `explain` gets only test cases that do not pass both a task and a requirement.
         call = functools.partial(call_query_method, "explain", client_type)
         yield Entry(
             f"method explain of {client_type}", (*find_arguments, "task"), call, accepts=lacks_task_or_requirement
         )
 
-    # Test the methods that reserve resources on the blocking client, the async client and the embedded agent.
+
+def _reserve_method_entry_points():
+    """Yields test adapters for `reserve` and `reserve_group` on the blocking, async and embedded clients."""
+    reserve_arguments = ("require", "options", "task", "node", "model", *AMOUNTS)
+    arguments_by_method = {"reserve": reserve_arguments, "reserve_group": (*reserve_arguments, "copies", "strategy")}
     for client_type in ("client", "aio", "embedded"):
-        for method, argument_names in (
-            ("reserve", reserve_arguments),
-            ("reserve_group", (*reserve_arguments, "copies", "strategy")),
-        ):
+        for method, argument_names in arguments_by_method.items():
             call = functools.partial(call_reserve_method, method, client_type)
             yield Entry(f"method {method} of {client_type}", argument_names, call, needs_amount=True)
 
+
+def _claim_method_entry_points():
+    """Yields a test adapter for each method of the blocking client that makes a claim, except the `reserve` methods."""
     # The methods `claim` and `hold` ask one given node for resources, so call them once for each node.
     # `call_for_each_node` never tries the node "nas", so skip the test cases that ask for that node.
     for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
