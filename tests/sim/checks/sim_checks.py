@@ -37,7 +37,7 @@ def seeds(usual, *, big):
 def established_cluster(count, seed, *, settings=None, network=None, record=b""):
     """Returns a simulated cluster of `count` nodes that already know each other and have no updates to send.
 
-    `record` is the payload that each node has published as its description.
+    `record` holds the bytes that each node has gossiped as the description of its hardware and labels.
     """
     return Cluster.established(count, settings or Settings.lan(), seed=seed, network=network, record=record)
 
@@ -69,9 +69,10 @@ def equal_tables(cluster):
 
 
 def differences(cluster):
-    """Returns up to four entries in which a node's member table differs from that of the first running node.
+    """Compares the first running node's member table with the tables of all other nodes, for a failure message.
 
-    Each item is (the node's index, the member's index, the first node's entry, the differing entry).
+    Returns up to four mismatches. Each is (the other node's index, the member's index, the first node's entry for that
+    member, the other node's entry).
     """
     machines = cluster.running_machines()
     first = table_of(machines[0])
@@ -105,10 +106,10 @@ def alive_counts(cluster):
 
 
 class MemberTableChecker:
-    """Checks the member tables of a running cluster periodically, at intervals of `every` simulated seconds.
+    """Checks every node's member table while a simulation runs, once every `every` simulated seconds.
 
-    The version of a member's status must never decrease in a table. Only the member itself may raise that version.
-    These rules are protocol property P7.
+    Each member's status (such as alive or dead) has a version number. No table may go back to a lower version. Only the
+    member itself may raise its version. These rules are protocol property P7.
     """
 
     def __init__(self, cluster, *, every=0.5):
@@ -130,16 +131,17 @@ class MemberTableChecker:
         cluster.call_later(self._every, self._check_all_tables)
 
     def _check_entry(self, machine, entry, own_statuses):
-        """Checks that one entry of a node's member table has changed legally since the previous check.
+        """Checks the version number and the state in one entry of a node's member table against the previous check.
 
-        `own_statuses` holds the status that each node reports for itself, by node id.
+        `own_statuses` maps each node id to the status that this node currently reports about itself.
         """
         key = (machine.index, machine.process_epoch, entry.node_id)
         status, state = entry.status, entry.state
         previous = self._held.get(key)
         self._held[key] = (status, state)
 
-        # A status must never be replaced by an older one, and a dead member may return only with a higher version.
+        # A member's status must never go back to an older version. A dead member may be shown alive again only with a
+        # higher version.
         if previous is not None and previous != (status, state):
             previous_status, previous_state = previous
             old_order, new_order = precedence_key(previous_status), precedence_key(status)
@@ -148,8 +150,8 @@ class MemberTableChecker:
             has_higher_version = old_order[:3] < new_order[:3]
             require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
 
-        # No table may hold a higher version of a member's status than the member has issued, unless the status is
-        # "left".
+        # Only a member itself raises the version of its status, so no other node may hold a higher version than the
+        # member does. Members that have left are exempt.
         own_status = own_statuses.get(entry.node_id)
         if own_status is not None and status.rank is not Rank.LEFT:
             version = (status.generation, status.incarnation)
@@ -194,10 +196,10 @@ def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings
 
 
 def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, settings=None, noticed=True):
-    """Checks that no healthy node is declared dead while the first `stalled` nodes keep stalling for up to 10 s.
+    """Checks that a few overloaded nodes do not cause any healthy node to be declared dead. Returns the cluster.
 
-    With `noticed`, the stalling processes are frozen, which they can detect afterwards. Otherwise only their incoming
-    packets are delayed. Returns the cluster.
+    The first `stalled` nodes stall repeatedly, for up to 10 s at a time. If `noticed` is True, a stall freezes the
+    whole process, which the process can detect afterwards. If it is False, a stall only delays incoming packets.
     """
     cluster = established_cluster(count, seed, settings=settings)
     for index in range(stalled):
@@ -219,9 +221,10 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
 
 
 def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
-    """Injects random faults for `seconds`, and checks that all member tables are equal within two sync intervals.
+    """Injects random faults for `seconds`, and checks that all nodes then agree on the cluster's members again.
 
-    Returns the seconds from the end of the faults until the tables were equal.
+    Nodes periodically compare their member tables to repair lost gossip. The tables must be equal within two such
+    periods after the last fault. Returns the seconds that this recovery took.
     """
     settings = settings or Settings.local()
     cluster = established_cluster(count, seed, settings=settings, record=b"first")
@@ -241,7 +244,10 @@ def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
 
 
 def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
-    """Checks that wrong clocks and short pauses get no node declared dead, and that a resumed node accuses nobody."""
+    """Checks that no node is declared dead because of a wrong clock or a short pause of its process.
+
+    Also checks that a node that resumes after a pause does not suspect its peers of having failed.
+    """
     cluster = established_cluster(count, seed)
     cluster.seeds = [0]
 
@@ -253,7 +259,8 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     cluster.run(20.0)
     require_no_deaths(cluster, "P9 clock drift makes no node dead")
 
-    # Restart a node whose wall clock is ten years off. A node derives the version number of each run from that clock.
+    # A node takes its new version number from its wall clock when it restarts. Check that this works with a clock that
+    # is ten years off.
     cluster.crash(1)
     cluster.run(0.2)
     cluster.restart(1)
@@ -287,10 +294,10 @@ def _check_pause(cluster, index, pause, *, seconds):
 
 
 def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
-    """Checks that a small update reaches all nodes, and 99 % of them within a logarithmic number of gossip rounds.
+    """Checks that gossip delivers small updates to all nodes, and does so quickly.
 
-    `news` is the number of updates to publish, each on a random node. Returns the 99th percentile of the delay, in
-    gossip rounds.
+    Publishes `news` updates, each on a random node. 99 % of the deliveries must happen within about log(`count`) gossip
+    rounds. Returns that 99th percentile, in rounds.
     """
     cluster = established_cluster(count, seed, network=Network(loss=loss))
     cluster.run(5.0)
@@ -314,9 +321,10 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
 
 
 def leave_is_known(seed, *, count=128, loss=0.1):
-    """Checks that all nodes learn of a node's graceful leave, 99 % of them within 2 s, and that none sees a failure.
+    """Shuts one node down gracefully, and checks that all other nodes learn that it has left.
 
-    Returns the 99th percentile of the delay, in seconds.
+    99 % of the nodes must know within 2 s, and no node may report a failure. Returns the 99th percentile of the delay,
+    in seconds.
     """
     cluster = established_cluster(count, seed, network=Network(loss=loss))
     cluster.run(5.0)

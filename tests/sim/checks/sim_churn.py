@@ -9,7 +9,7 @@ from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import established_cluster, require
 
-# The components of a gossip node whose collections are measured.
+# The parts of the gossip implementation whose dicts, lists and sets are watched for memory leaks.
 _MEASURED_COMPONENTS = (
     "broadcaster",
     "sections",
@@ -27,7 +27,7 @@ _MEASURED_COMPONENTS = (
 
 
 def sizes(machine):
-    """Returns the length of each dict, list and set in the components of a machine's gossip node, by name."""
+    """Returns the length of each dict, list and set inside one node's gossip implementation, by attribute name."""
     node, parts = machine.node, machine.node._parts
     lengths = {"rows": len(node._core.table), "recent": len(node._core.recent_senders), "queue": len(parts.broadcaster)}
     for name in _MEASURED_COMPONENTS:
@@ -39,7 +39,7 @@ def sizes(machine):
 
 
 def check_member_table_sizes(cluster):
-    """Checks that no member table has more entries than there have been node ids in the cluster."""
+    """Checks that no node's member table has more entries than the number of node ids that have ever existed."""
     ids = len(cluster._index_of)
     for machine in cluster.running_machines():
         require(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
@@ -76,7 +76,8 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
 
 def _keep_disturbing_nodes(cluster, count, rng, until):
     """Applies a random action to one of the `count` nodes, and repeats at random intervals until the time `until`."""
-    # Leave the first half of the nodes alone, because a restart would clear whatever a node has leaked.
+    # Disturb only the second half of the nodes. The first half must run without a restart, so that any memory that
+    # those nodes leak can pile up.
     index = rng.randrange(count // 2, count)
     action = rng.randrange(4)
     if not cluster.machines[index].up:

@@ -95,11 +95,11 @@ class BusyCluster:
 
     Args:
         owners: The indexes of the nodes whose usage changes. The default is all nodes.
-        directly: If False, the nodes spread changes by ordinary gossip, as they do in a cluster with an older agent.
-            They then publish at the interval that the rate limit reaches when all of them are sending.
+        directly: If True, a node sends each change straight to its peers. If False, changes spread by ordinary gossip,
+        as in a cluster with an older agent, and each node publishes less often to limit the total traffic.
         padding: The number of bytes to append to each usage update.
-        actors: If above 0, each of the nodes runs this many actors, and its list of actors changes instead of its
-            usage.
+        actors: The number of workers on each node. If above 0, the nodes' lists of workers change instead of their
+        usage.
     """
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
@@ -124,7 +124,8 @@ class BusyCluster:
         self._serial_by_payload, self._received_serial, self._delays = {}, Counter(), []
         self._measured_from = float("inf")
 
-        # Intercept the simulator's execution of each node's actions, to see when a change arrives at a node.
+        # Wrap the simulator's method `execute`, through which all events of all nodes pass, to see when a change
+        # arrives at a node.
         self._execute, self.cluster.execute = self.cluster.execute, self._execute_and_record_arrivals
         self._is_changing = True
         self._make_random_change()
@@ -174,9 +175,9 @@ class BusyCluster:
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
     def _record_arrival(self, owner, observer, serial):
-        """Records the delay of each change that has newly reached the node `observer` from the node `owner`.
+        """Records how long the latest changes of the node `owner` took to reach the node `observer`.
 
-        `serial` is the total number of the owner's changes that the observer now has.
+        The changes of a node are numbered, and `observer` has now received all of them up to the number `serial`.
         """
         if owner != observer and owner not in self.dead:
             news = self._change_times[owner][self._received_serial[owner, observer] : serial]

@@ -40,7 +40,7 @@ class Liar:
         self.told = Counter()
         """How often each kind of forged message was chosen, by the name of the method that sends it."""
         self.peak = 0
-        """The largest number of actions that a node has produced in response to one forged member table."""
+        """The most actions (such as sends and change events) that a single forged member table has caused on a node."""
 
     def begin(self):
         """Sends a random kind of forged message to all honest nodes every 0.2 s, until the end time."""
@@ -84,7 +84,7 @@ class Liar:
         self._cluster.inject_datagram(victim.index, data, self._me.address)
 
     def _random_honest_member(self):
-        """Returns the member table entry in which a random honest node describes itself, as the basis for a forgery."""
+        """Picks a random honest node, and returns its entry in its own member table, as a template for forgeries."""
         return self._chance.choice(self._honest_machines()).node._core.me
 
     def _announce_invented_members(self, victim):
@@ -140,7 +140,10 @@ class Liar:
         self._send_gossip(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
 
     def _forge_relayed_batch(self, victim):
-        """Sends `victim` forged messages of the sub-protocol that relays the nodes' changes in numbered batches."""
+        """Sends the node `victim` forged messages about batches of updates.
+
+        To save traffic, nodes collect their updates into numbered batches, and relay these batches to each other.
+        """
         owner, number = self._random_honest_member(), self._chance.getrandbits(31)
         lie = Section(owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"lie"), b"lie")
         forged_change = make_delta(owner.node_id, SectionKind.CLAIMS, None, lie)
@@ -156,7 +159,10 @@ class Liar:
         self._send_gossip(victim, request, items.pack_batch_numbers(items.HELD, [number + 1]))
 
     def _forge_section_kinds(self, victim):
-        """Sends a member table entry that lists 15 kinds of published data, the maximum, including unused kinds."""
+        """Tells the node `victim` that an honest member has published 15 types of data, some of which do not exist.
+
+        One entry of a member table can list at most 15 types.
+        """
         owner, first = self._random_honest_member(), self._chance.choice((0, 1, 16, 241))
         heads = tuple(
             SectionVersion(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15)

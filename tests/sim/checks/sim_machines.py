@@ -175,8 +175,9 @@ class Machine:
     async def rotate(self, key):
         """Replaces the cluster's encryption key with `key`, in the same steps as `shoal keys rotate`.
 
-        Returns two lists of names of absent nodes: the nodes that block the rotation because they lack the new key, and
-        the nodes for which the rotation does not wait. The old keys are removed only if the first list is empty.
+        Nodes that are offline miss the new key. The rotation waits for some of them, and gives up on the others.
+        Returns the names of both groups, as (awaited, not awaited). The old keys are removed only if no node is
+        awaited.
         """
         not_awaited = (await self.call("keys_rotate", key=key_text(key)))["not_awaited"]
         await self._wait_for_all_members(key, "have")
@@ -192,10 +193,10 @@ class Machine:
         return [], not_awaited
 
     async def _wait_for_all_members(self, key, field):
-        """Waits until all members have the encryption key `key`, or all use it, and returns the key's listing.
+        """Polls the API call `keys_list` until the encryption key `key` has reached all members of the cluster.
 
-        `field` selects the condition, and is either "have" or "using". The result is one item of the API call
-        `keys_list`.
+        With `field="have"`, all members must have stored the key. With `field="using"`, all must encrypt with it.
+        Returns the entry for that key in the last response.
         """
         with trio.fail_after(5 * MINUTE):
             while True:
@@ -221,7 +222,7 @@ class Lab:
         self.clock = trio.testing.MockClock(autojump_threshold=0)
         self.machines, self.plugs, self.unheard, self.lookups = [], {}, [], []
         self.resolves_names = False
-        # The simulated DNS server returns these addresses first, whichever name is looked up.
+        # Extra IP addresses that the simulated DNS server puts at the start of its answer for every host name.
         self.unused_hosts = []
         self.nursery = None
 
@@ -236,8 +237,8 @@ class Lab:
     async def add(self, *names):
         """Starts a new machine for each name, waits 10 s for the machines to join the cluster, and returns them.
 
-        Each machine gets the address of the first running machine as its seed. So the first machine has no seed, as
-        after `shoal init`.
+        Each new machine joins through the first running machine. If no machine is running, the new machine starts a
+        cluster of its own, as after `shoal init`.
         """
         for name in names:
             self.machines.append(Machine(self, name, [each.host for each in self.running[:1]]))
@@ -248,8 +249,8 @@ class Lab:
     async def skip(self, seconds):
         """Advances the clock by `seconds`, in jumps of up to about a day, without simulating the time in between.
 
-        After each jump, this method updates the agents' timestamps. An agent would otherwise conclude that it had been
-        paused, or that it had lost contact with the other nodes.
+        To an agent, a jump looks as if its process had been paused or its peers had gone silent. To hide the jump, this
+        method resets the timestamps from which the agents detect both conditions.
         """
         while seconds > 0:
             await trio.testing.wait_all_tasks_blocked()

@@ -21,11 +21,11 @@ from shoal.gossip.values import effects
 sys.path.append(str(Path(__file__).parents[2] / "system"))
 from releases import unpacked
 
-# The commit of shoal 0.5.0. It is the last release without the roll call, in which a node that hears of a suspected
-# failure immediately probes further members.
+# The commit of shoal 0.5.0, for comparing how fast mass failures are detected. In later releases, a node that hears of
+# a suspected failure immediately probes further members.
 RELEASE = "15f608c0"
-# The kinds of data that an agent gossips if it has GPUs, an encryption key and a worker. Each kind adds bytes to the
-# messages about that agent.
+# The types of data that a typical agent gossips about itself (one with GPUs, an encryption key and a worker). The
+# simulated nodes publish all of these types, so that their messages have a realistic size.
 KINDS = (SectionKind.RECORD, SectionKind.SCHEDULE, SectionKind.KEYS, SectionKind.CLAIMS, SectionKind.OWNERSHIP)
 LIMIT_SECONDS = 120.0
 
@@ -44,14 +44,14 @@ def released_tables(release=RELEASE):
 
     `release` is a git commit. The result is that commit's module `simulator.shared_tables`, which creates the nodes.
     """
-    # Create the old release's package without running its `__init__.py`, because some of its classes must be replaced
-    # before any other module of the package imports them.
+    # Create the old release's package by hand, without running its `__init__.py`. That file would import the package's
+    # modules before the loop below has replaced some of their classes.
     package = ModuleType(f"released_{release}")
     sys.modules[package.__name__] = package
     package.__path__ = [str(unpacked(release) / "shoal" / "gossip")]
     its_effects = importlib.import_module(f"{package.__name__}.values.effects")
-    # Make the old code use the current classes for effects (actions such as sending a packet), because the simulator
-    # recognises an effect by its class.
+    # A node asks the simulator to act, for example to send a packet, by returning an "effect" object. The simulator
+    # recognises only the current effect classes, so make the old code use those classes.
     for name, value in vars(effects).items():
         if isinstance(value, type) and value is not effects.Purpose:
             setattr(its_effects, name, value)
@@ -61,8 +61,8 @@ def released_tables(release=RELEASE):
 def at_rest(count, seed, *, releases=(shared_tables,)):
     """Returns a running cluster of `count` nodes that all know each other, possibly with mixed software versions.
 
-    `releases` holds the module `shared_tables` of each version to run. The versions are assigned to the machines
-    round-robin.
+    `releases` holds one Python module for each version of shoal to run. That module creates the nodes of its version.
+    The versions are assigned to the machines round-robin.
     """
     cluster = Cluster(count, Settings.lan(), seed=seed)
     cluster.seeds = []
@@ -125,7 +125,7 @@ def split(cluster):
 
 
 def heal(cluster, seconds=40.0):
-    """Partitions the network into halves for `seconds`, and measures the recovery from the end of the partition on."""
+    """Partitions the network into halves for `seconds`, reconnects the halves, and measures how they merge again."""
     in_one_half = cut_in_halves(cluster)
     cluster.run(seconds)
     cluster.heal()
@@ -154,7 +154,8 @@ def stalls(cluster, seconds=30.0):
 def loss(cluster, seconds=30.0):
     """Measures a cluster that loses a quarter of its datagrams for `seconds`.
 
-    The fallback ping over TCP is turned off, because the simulator never loses TCP messages.
+    Nodes normally retry a failed ping over TCP. The simulator never loses TCP messages, so that retry would hide the
+    loss, and is turned off here.
     """
     end = cluster.now + seconds
     cluster.network = Network(loss=0.25)

@@ -26,7 +26,7 @@ class Meeting:
     name: str
     own_host: str
     end: str = ""
-    """How the peer has stopped since then in the node's presence: "left", "dead", or "" if no stop was seen."""
+    """How the node later saw the peer stop: "left" for a shutdown, "dead" for a power cut, "" if it saw no stop."""
 
 
 class Owner:
@@ -38,9 +38,9 @@ class Owner:
         self.meetings = collections.defaultdict(dict)
         """The last time that two nodes were in the same cluster, as `meetings[node_id][peer_id]`."""
         self.removed = collections.defaultdict(set)
-        """For each node id, the ids of the peers that the node has seen being forgotten or reinstalled."""
+        """Maps each node's id to the ids of peers that it knows are gone for good, by `shoal forget` or a reinstall."""
         self.awaited_since = collections.defaultdict(dict)
-        """The time since which a node has waited for an absent peer, as `awaited_since[node_id][peer_id]`."""
+        """When each node was first seen waiting for an offline peer to return, as `awaited_since[node_id][peer_id]`."""
         self.backups, self.restored_at = {}, collections.defaultdict(float)
         self.next_key = None
         """The new encryption key while a key rotation is unfinished; None at other times."""
@@ -148,7 +148,10 @@ class Owner:
         await self.lab.add("abcd"[len(self.lab.machines)])
 
     async def forget(self, desk):
-        """Runs `shoal forget` on the machine `desk` for a random absent node, if that machine knows of any."""
+        """Picks a random offline node, and removes it from the cluster by running `shoal forget` on the machine `desk`.
+
+        Does nothing if `desk` knows of no offline node.
+        """
         await self.settle()
         gone = {*desk.members("dead", "left"), *desk.missed()} - {each.node_id for each in self.lab.running}
         if gone:
@@ -157,7 +160,8 @@ class Owner:
             await trio.sleep(10)
             for machine in desk.cluster():
                 self.removed[machine.node_id].add(node_id)
-            # Delete the recorded meetings of the forgotten machine, because no guarantee applies to it any more.
+            # The test expects any two nodes that have once been in contact to reconnect. A node that was removed with
+            # `shoal forget` need not reconnect, so erase its past contacts.
             self.meetings[node_id].clear()
             self.backups = {each: kept for each, kept in self.backups.items() if each.node_id != node_id}
             for meetings in (*self.meetings.values(), *(kept[0] for kept in self.backups.values())):
@@ -189,7 +193,8 @@ class Owner:
         """Starts or resumes a rotation of the cluster's encryption key from the machine `desk`."""
         await self.settle()
         target = (await desk.call("keys_list"))["target"]
-        # Skip the rotation if the cluster is split or `desk` knows a different target key: two rotations would compete.
+        # Skip the rotation if it could compete with another key rotation. That can happen if the cluster is split, or
+        # if the machine `desk` disagrees with this test about which new key is being rolled out.
         if desk.cluster() != self.lab.running or target != (self.next_key and key_id(self.next_key)):
             return
         self.next_key = self.next_key or self.rng.randbytes(32)
@@ -200,7 +205,10 @@ class Owner:
             self.next_key = None
 
     def record_witnessed_stop(self, machine, end):
-        """Records which peers witness the machine's stop. `end` is "left" for a shutdown, "dead" for a power cut."""
+        """Records that the machine is about to stop, on behalf of each peer that is currently connected to it.
+
+        `end` is "left" for a graceful shutdown, and "dead" for a power cut.
+        """
         for other in self.lab.running:
             meetings = self.meetings[other.node_id]
             if machine.node_id in meetings and machine in other.cluster():
@@ -252,8 +260,8 @@ class Owner:
         meeting = self.meetings[machine.node_id].get(other.node_id)
         if not self.lab.key or meeting is None or meeting.host != other.host:
             return False
-        # Allow one exception. A node that has left the cluster is responsible for finding its peers again, but after a
-        # backup is restored, each of the two nodes may wait for the other.
+        # The guarantee has one exception. Normally, a node that shut down gracefully contacts its peers when it
+        # returns. But if either node was restored from a backup, each may wait for the other to make contact.
         is_restored = max(self.restored_at[machine.node_id], self.restored_at[other.node_id]) > meeting.at
         return not (is_restored and meeting.end == "left" and meeting.own_host == machine.host)
 
@@ -289,13 +297,18 @@ class Owner:
                 assert other.node_id in {*members, *machine.missed()}, f"{machine} does not miss {other}"
 
     def has_died_within_week(self, machine, meeting):
-        """Returns True if the machine lost power after the contact `meeting`, under a week ago, and is still off."""
+        """Returns True if the machine has been off since a power cut, and a peer last saw it less than a week ago.
+
+        `meeting` describes that peer's last contact with the machine.
+        """
         return meeting.end == "dead" and machine.started_at < meeting.at > trio.current_time() - 6.9 * DAY
 
     def check_lockouts(self, desk, not_awaited):
-        """Checks that a finished key rotation has locked out only long-absent machines, and has reported each.
+        """Checks which machines a finished key rotation has locked out of the cluster.
 
-        `desk` is the machine that ran the rotation. `not_awaited` holds the names that the rotation reported.
+        A machine that is off during the rotation misses the new key. That is acceptable only if the machine has been
+        off for long, and the rotation has warned about it. `not_awaited` holds the names in that warning, and `desk` is
+        the machine that ran the rotation.
         """
         for machine in self.lab.machines:
             meeting = self.meetings[desk.node_id].get(machine.node_id)

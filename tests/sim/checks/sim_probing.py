@@ -61,16 +61,17 @@ def first_ping_comes_soon(seed, *, count=3, runs=120):
     """
     first, suspected = zip(*(crash_once(count, seed * runs + run) for run in range(runs)), strict=True)
     require(max(first) <= 2.0, "P1 latest of first pings", max(first))
-    # Let the mean exceed its expected value by three standard errors. The standard deviation of the time until the
-    # first ping is below half a probe interval.
+    # The expected mean is at most 2 / e seconds. Allow three standard errors for chance, given that one sample has a
+    # standard deviation below 0.5 s.
     require(mean(first) <= 2 / math.e + 1.5 / math.sqrt(runs), "P1 mean of first pings", mean(first))
     require(mean(first) < mean(suspected) <= 1.2, "P1 mean of first suspicions", mean(suspected))
 
 
 def everybody_is_probed(seed, *, count=12, newcomers=3):
-    """Checks that each of the `count` initial nodes pings every other node at least once in 2N - 1 probe intervals.
+    """Checks that the failure detector skips no node, even while `newcomers` further nodes join.
 
-    During the run, `newcomers` further nodes join. N is the total number of nodes, and a probe interval is one second.
+    Each of the `count` initial nodes must ping every other node regularly. With N nodes in total and one probe a
+    second, two pings of the same node may be at most 2N - 1 seconds apart.
     """
     cluster = established_cluster(count, seed)
     cluster.seeds = [0]

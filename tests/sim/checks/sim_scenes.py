@@ -87,10 +87,10 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
 
 
 def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
-    """Checks that a node that receives no packets for a short time suspects no other node.
+    """Blocks all packets to one node for `seconds`, and checks that this node suspects no peer of having failed.
 
-    The node has no evidence that its own connection works, so it must not blame its peers. `seconds` must be less than
-    twice the minimum suspicion timeout.
+    A node that hears from nobody must assume that its own connection is broken. This holds only for a short outage:
+    `seconds` must be less than twice the minimum time from suspecting a node to declaring it dead.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
@@ -136,9 +136,10 @@ def refuted_is_no_death(seed, *, count=12):
 
 
 def restart_is_one_replacement(seed, *, count=16):
-    """Checks that when a node restarts at a new address, each other node reports only "replaced" and "address", once.
+    """Restarts a node at a new address, and checks the events that the other nodes report about it.
 
-    Returns the seconds from the restart until the last node has noticed the restart.
+    Each node must report exactly one "replaced" event and one "address" event, and nothing else. Returns the seconds
+    until the last node has noticed the restart.
     """
     cluster = established_cluster(count, seed)
     cluster.seeds = [0]
@@ -178,8 +179,8 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
     publisher = cluster.machines[7].node._parts
     publisher.broadcaster.clear()
-    # Give the publisher a long backoff between full state syncs, as after a busy period. Without a backoff, the lasting
-    # difference between the tables would trigger a sync just as soon, and the check would prove nothing.
+    # Two rules can trigger a full sync: the tables differ and have stopped changing, or they have differed for longer
+    # than a backoff. This check tests the first rule, so make the backoff long, as after a busy period.
     sync = publisher.stream_sync
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
@@ -309,8 +310,8 @@ def limits_are_refused(seed, *, count=12):
     malformed_count = sum(value for name, value in counters if name.startswith("malformed"))
     require(malformed_count >= 9 * count, "counted", malformed_count)
 
-    # Report the target dead with the largest valid versions. The target must refute the reports or take a new id, so
-    # that all nodes still show it alive.
+    # Send false reports of the target's death, with the largest valid version numbers. The target must refute the
+    # reports, or rejoin under a new id. Either way, all nodes must still show it alive.
     inject(cluster, 2, forged_sender, target._replace(generation=(1 << 63) - 1, rank=Rank.DEAD))
     inject(cluster, 3, forged_sender, target._replace(incarnation=(1 << 32) - 2, rank=Rank.DEAD))
     cluster.run(60.0)
@@ -319,7 +320,11 @@ def limits_are_refused(seed, *, count=12):
 
 
 def paused_node_declares_nobody_dead(seed, *, count=12):
-    """Checks that a node that resumes after a freeze does not act on a suspicion that was refuted during the freeze."""
+    """Checks that a node that resumes after a freeze does not declare a healthy peer dead.
+
+    The node suspects the peer just before it freezes, and the peer recovers during the freeze. When the node resumes,
+    its timeout for that suspicion has expired, but the node must not act on it.
+    """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
     suspect, frozen = 4, 7

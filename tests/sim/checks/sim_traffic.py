@@ -8,10 +8,11 @@ from sim_checks import established_cluster, require
 # Maximum bytes per second that a node may send during a fault. Gossip can send a full packet of 1228 bytes to 3 nodes,
 # 5 times a second. The factor 2 allows as much again for pings, acks and relayed pings.
 MAX_BYTES = 2 * 5 * 3 * 1228
-# Maximum bytes per second for a node with a long backlog of member updates, which gossips to four times as many nodes.
+# Maximum bytes per second that a node may send while it has a long backlog of updates. Such a node gossips to four
+# times as many peers as usual.
 MAX_BYTES_OF_LONG_QUEUE = 4 * MAX_BYTES
-# Maximum bytes per second after mass crashes or a partition. A node then has fewer pings to answer than under packet
-# loss, so this limit is lower than `MAX_BYTES_OF_LONG_QUEUE`.
+# Maximum bytes per second that a node may send after mass crashes or a partition. The limit is lower than under packet
+# loss, because fewer peers are left to send pings that the node must answer.
 MAX_BYTES_OF_DEATHS = 3 * MAX_BYTES
 # Maximum bytes and packets per second that a node sends in an idle cluster.
 IDLE_BYTES, IDLE_PACKETS = 221, 2.05
