@@ -131,28 +131,32 @@ class MemberTableChecker:
         cluster.call_later(self._every, self._check_all_tables)
 
     def _check_entry(self, machine, entry, own_statuses):
-        """Checks the version number and the state in one entry of a node's member table against the previous check.
+        """Checks the version number and the state in one entry of a node's member table.
 
         `own_statuses` maps each node id to the status that this node currently reports about itself.
         """
         key = (machine.index, machine.process_epoch, entry.node_id)
-        status, state = entry.status, entry.state
+        current = (entry.status, entry.state)
         previous = self._held.get(key)
-        self._held[key] = (status, state)
+        self._held[key] = current
+        if previous is not None and previous != current:
+            self._check_status_has_not_gone_back(previous, *current)
+        self._check_version_was_issued_by_member(entry.status, own_statuses.get(entry.node_id))
 
-        # A member's status must never go back to an older version. A dead member may be shown alive again only with a
-        # higher version.
-        if previous is not None and previous != (status, state):
-            previous_status, previous_state = previous
-            old_order, new_order = precedence_key(previous_status), precedence_key(status)
-            require(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
-            is_revived = previous_state in {State.DEAD, State.LEFT} and state in {State.ALIVE, State.SUSPECT}
-            has_higher_version = old_order[:3] < new_order[:3]
-            require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
+    def _check_status_has_not_gone_back(self, previous, status, state):
+        """Checks that a member's `status` is no older than before, and is newer if the member was dead and is back."""
+        previous_status, previous_state = previous
+        old_order, new_order = precedence_key(previous_status), precedence_key(status)
+        require(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
+        is_revived = previous_state in {State.DEAD, State.LEFT} and state in {State.ALIVE, State.SUSPECT}
+        has_higher_version = old_order[:3] < new_order[:3]
+        require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
 
-        # Only a member itself raises the version of its status, so no other node may hold a higher version than the
-        # member does. Members that have left are exempt.
-        own_status = own_statuses.get(entry.node_id)
+    def _check_version_was_issued_by_member(self, status, own_status):
+        """Checks that a peer's copy of a member's `status` has no higher version than the member's `own_status`.
+
+        Members that have left the cluster are exempt.
+        """
         if own_status is not None and status.rank is not Rank.LEFT:
             version = (status.generation, status.incarnation)
             own_version = (own_status.generation, own_status.incarnation)

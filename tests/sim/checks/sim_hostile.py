@@ -280,15 +280,10 @@ def _check_entry_matches_owner(observer, owner):
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
     require(shown is not None, "P17 an honest node is known", observer.index, owner.index)
     require(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)
-    has_same_version = (shown.generation, shown.incarnation) == (truth.generation, truth.incarnation)
-    require(
-        has_same_version,
-        "P17 its claim is its own",
-        shown.generation,
-        shown.incarnation,
-        truth.generation,
-        truth.incarnation,
-    )
+    shown_version, true_version = (shown.generation, shown.incarnation), (truth.generation, truth.incarnation)
+    require(shown_version == true_version, "P17 its claim is its own", *shown_version, *true_version)
+
+    # The observer must have each piece of data ("section") that the owner has published, and no forged extra piece.
     for kind, section in truth.sections.items():
         held = shown.sections.get(kind)
         require(held == section, "P17 its sections are its own", observer.index, owner.index, kind, held, section)
@@ -296,5 +291,7 @@ def _check_entry_matches_owner(observer, owner):
         kind for kind, held in shown.sections.items() if held.generation == shown.generation and held.payload
     }
     require(current_kinds <= set(truth.sections), "P17 it has no section that it did not publish", current_kinds)
+
+    # If the observer knows the owner's load average, the value must be the true one.
     if observer is not owner and shown.vitals is not None:
         require(shown.vitals.load1_centi == truth.vitals.load1_centi, "P17 its vitals are its own", shown.vitals)

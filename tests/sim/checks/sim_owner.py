@@ -148,7 +148,7 @@ class Owner:
         await self.lab.add("abcd"[len(self.lab.machines)])
 
     async def forget(self, desk):
-        """Picks a random offline node, and removes it from the cluster by running `shoal forget` on the machine `desk`.
+        """Picks a random offline node, and removes it from the cluster with `shoal forget` on the machine `desk`.
 
         Does nothing if `desk` knows of no offline node.
         """
@@ -160,12 +160,18 @@ class Owner:
             await trio.sleep(10)
             for machine in desk.cluster():
                 self.removed[machine.node_id].add(node_id)
-            # The test expects any two nodes that have once been in contact to reconnect. A node that was removed with
-            # `shoal forget` need not reconnect, so erase its past contacts.
-            self.meetings[node_id].clear()
-            self.backups = {each: kept for each, kept in self.backups.items() if each.node_id != node_id}
-            for meetings in (*self.meetings.values(), *(kept[0] for kept in self.backups.values())):
-                meetings.pop(node_id, None)
+            self._stop_expecting_node_to_reconnect(node_id)
+
+    def _stop_expecting_node_to_reconnect(self, node_id):
+        """Erases a node's past contacts and its backup from the test's records, after the node has been removed.
+
+        The test expects two nodes to reconnect if they have once been in contact. A removed node need not reconnect.
+        """
+        self.meetings[node_id].clear()
+        self.backups = {machine: backup for machine, backup in self.backups.items() if machine.node_id != node_id}
+        backed_up_meetings = [backup[0] for backup in self.backups.values()]
+        for meetings in (*self.meetings.values(), *backed_up_meetings):
+            meetings.pop(node_id, None)
 
     async def reinstall(self, machine):
         shutil.rmtree(machine.state)
@@ -276,20 +282,24 @@ class Owner:
                 meetings[other.node_id] = Meeting(trio.current_time(), other.host, other.name, machine.host)
 
     def check_absent_peers(self, machine):
-        """Checks which absent nodes the machine's agent still waits for.
-
-        The agent must not wait for a forgotten or reinstalled node. It may wait for at most a week for a node that is
-        no longer in its member list. It must still remember a node that died less than a week ago, unless a listed
-        member has that node's address.
-        """
-        now, members = trio.current_time(), machine.members("alive", "dead", "left")
+        """Checks that the machine's agent waits for the right offline nodes to return, and not for too long."""
+        members = machine.members("alive", "dead", "left")
         awaited = {*machine.missed(), *(machine.agent.parts.keys.key_distribution().gone if machine.key else ())}
         assert not awaited & self.removed[machine.node_id], f"{machine} waits for a forgotten or reinstalled node"
+        self._check_wait_lasts_at_most_a_week(machine, awaited - {*members})
+        self._check_recently_dead_peers_are_remembered(machine, members)
 
-        before = self.awaited_since[machine.node_id]
-        since = self.awaited_since[machine.node_id] = {each: before.get(each, now) for each in awaited - {*members}}
+    def _check_wait_lasts_at_most_a_week(self, machine, peer_ids):
+        """Checks that the machine has waited at most a week for these peers, which are no longer in its member list."""
+        now, before = trio.current_time(), self.awaited_since[machine.node_id]
+        since = self.awaited_since[machine.node_id] = {peer_id: before.get(peer_id, now) for peer_id in peer_ids}
         assert all(now - at < 7.1 * DAY for at in since.values()), f"{machine} has waited for over a week"
 
+    def _check_recently_dead_peers_are_remembered(self, machine, members):
+        """Checks that the machine still knows each peer that lost power less than a week ago.
+
+        A peer is exempt if one of the machine's `members` now has the peer's address.
+        """
         hosts = {each.addr.partition(":")[0] for each in members.values()}
         for other in self.lab.machines:
             meeting = self.meetings[machine.node_id].get(other.node_id)
