@@ -164,8 +164,8 @@ class Network:
         add_rules = "".join(f"add rule inet lab come {rule}\n" for rule in rules)
         _run_checked([*host.within, "nft", "-f", "-"], f"{create_chain}flush chain inet lab come\n{add_rules}")
         if tracking:
-            # In a large cluster, two nodes exchange packets so rarely that conntrack forgets their UDP flow, after 30
-            # s. Shorten that timeout to 1 s, to get the same effect in a small test cluster.
+            # In a large cluster, two nodes exchange packets so rarely that conntrack's 30 s timeout for their UDP flow
+            # expires. Shorten that timeout to 1 s, to get the same effect in a small test cluster.
             for name in ("udp_timeout", "udp_timeout_stream"):
                 _run_checked([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
 

@@ -25,8 +25,8 @@ LABELS = {
     "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
     "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
-    # The node "nas" is configured to accept only work that explicitly asks for it. It has the best hardware and a rack
-    # of its own, so a bug that ignores this restriction would send other work there.
+    # The node "nas" is configured to accept only work that explicitly asks for it. No node has better hardware, and
+    # "nas" has a rack of its own, so a bug that ignores this restriction would send other work there.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
 # Extra configuration sections for some of the agents, by node name.

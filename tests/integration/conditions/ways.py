@@ -190,8 +190,8 @@ def named_node_conditions():
 
 def placement_option_conditions():
     """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
-    # Ask for each copy of the work to run in a different rack. Only three racks are available, so three copies fit and
-    # four do not.
+    # Ask for each copy of the work to run in a different rack. The nodes that accept ordinary work are in three racks,
+    # so three copies fit and four do not.
     for copies in (3, 4):
         arguments = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
         yield Condition("anti-affinity", arguments, together=make_all_distinct_predicate("rack"))

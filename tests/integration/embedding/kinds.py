@@ -91,8 +91,9 @@ class Caller:
     Blocking methods become async methods. A method that returns an iterator becomes an async context manager, which
     yields an async function for fetching the next item.
 
-    `kind` describes the type of client, and `loop` is the module `asyncio` or `trio`. The attribute `called` collects
-    the names of the methods that the test has used.
+    `kind` describes the type of client. Only the methods in `kind.awaited`, which are documented as async, are awaited
+    on the wrapped object. `loop` is the module `asyncio` or `trio`. The attribute `called` collects the names of the
+    methods that the test has used.
     """
 
     def __init__(self, kind, loop):

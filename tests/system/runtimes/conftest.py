@@ -190,6 +190,8 @@ def check_only_for(eventually):
 
     The setting `only_for = "backup"` dedicates a node to work that explicitly requires "backup", like a Kubernetes
     taint. The function restarts an agent with that setting. Actors that already run on the node must survive.
+
+    The function takes the same arguments as the function of the fixture `check_actors`.
     """
 
     def check(runtime, evaluate, one, two):

@@ -171,8 +171,7 @@ class HomeLab:
         return {worker["node"]: worker["instance"] for worker in workers}
 
     def stays(self, count, revision):
-        """Waits for `count` ready model servers of the version `revision`, and asserts that none is replaced within 20
-        s.
+        """Waits for `count` ready model servers of the version `revision`, and asserts that all still run 20 s later.
 
         After an agent starts, shoal may wait 10 s before it starts or stops servers, so a shorter check could miss a
         change. Returns a map from node name to the server's instance id.
