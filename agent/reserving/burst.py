@@ -54,13 +54,14 @@ class SearchBurst:
         self._waitlist = waitlist
         self._stall_watchdog = StalledSearchWatchdog(node_client)
         self.size: int = 0
-        """The number of identical requests that are searching for a node, or waiting for their turn to search."""
+        """The number of identical requests that are searching for a node, or waiting to search or to return a result.
+        """
         self._admission_lock = trio.StrictFIFOLock()
         """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
         self._admitted_requests: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
-        A request's event is set when all older requests have finished their searches.
+        A request's event is set when all older requests have finished.
         """
         self._search_ended = trio.lowlevel.ParkingLot()
         """The next request sleeps here until it may search. That request is woken whenever an earlier search ends."""
@@ -131,8 +132,8 @@ class SearchBurst:
         finally:
             self.size -= 1
             self._stall_watchdog.set_request_count(self.size)
-            # The request is finished. If it was searching, the next oldest request may now return its result, and
-            # another request may begin to search.
+            # The request is finished. If it had been allowed to search, the oldest remaining request may now return its
+            # result, and another request may begin to search.
             if is_oldest in self._admitted_requests:
                 self._admitted_requests.remove(is_oldest)
                 if self._admitted_requests:

@@ -196,7 +196,7 @@ def _select_best_id_matches(
 
     Users choose ids freely, so unrelated claims can have the same id. The caller's own claims are preferred, and then
     claims on this node. Claims that were requested together have ids such as `train.0` and `train.1`, and the id
-    `train` matches them all.
+    `train` matches them all. An abbreviated id does not match.
     """
     sort_key = partial(_compute_id_match_sort_key, agent, caller, wanted_id)
     matches = [entry for entry in entries if wanted_id in (entry["claim_id"], _claim_id_without_index(entry))]

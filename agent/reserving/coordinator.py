@@ -160,8 +160,8 @@ class ClaimCoordinator:
             return await self._reserve_once(request, wait)
 
         # The user has just cancelled workers, which may still hold the resources that this request needs. So retry the
-        # request each time that one of those workers stops. Clearing `since_round` makes each retry fetch fresh data
-        # from the nodes.
+        # request each time that one of those workers stops. Clear `since_round`, so that a retry does not reuse the
+        # nodes' answers to earlier attempts.
         request = attrs.evolve(request, since_round=None)
 
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:

@@ -105,7 +105,7 @@ def _wait_group_key(row: Answer) -> object:
 def _listing_row_group_by_key(row: Answer) -> object:
     """Returns a key by which a listing of waiting requests is grouped: requests with equal keys are shown as one row.
 
-    Each job gets its own row. A job array counts as one job.
+    Requests of different jobs never share a row. A job array counts as one job.
     """
     return row["user"], row["holder_name"], row["demand"], row["copies"], _job_array_id(row["job"] or "")
 
