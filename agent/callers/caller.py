@@ -50,7 +50,7 @@ class Caller:
     """The ids of the user's Unix groups, including the primary group."""
     level: Level
     calls: frozenset[str] = frozenset()
-    """API calls that this user may make even without the required permission level, as set by `api.group_calls`."""
+    """API calls that this user may make at any permission level, such as those in the setting `api.group_calls`."""
     node: str = ""
     """The id of the node whose agent forwarded the call. Empty if the user is on this machine."""
     pid: int = 0

@@ -2,8 +2,9 @@
 
 A user's total may not exceed the amount that is still free. So a single user can get half, two users can get a third
 each, and some is always left for the next user. A fixed limit per user would either be too low for one busy program, or
-let two users take everything. The rule is from Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with alpha
-= 1.
+let two users take everything.
+
+The rule is from Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with alpha = 1.
 
 The module `socket.admission` uses this for connections, and the call registry uses it for the bytes that are buffered
 for slow clients.

@@ -1,7 +1,8 @@
 """Builds two parts of the response with which `reserve` refuses a request.
 
-The first part is the one-line summary of the refusal. The second part is for a request whose claims must all be in one
-place, such as one rack (the option `same`). It lists how many claims would fit in each rack.
+The first part is the one-line summary of the refusal. The second part is for a request whose claims must all be on
+nodes with the same value of a label (the option `same`). It lists how many claims would fit for each value, for example
+in each rack.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ _NULL = {"type": "null"}
 def simplify_schema_for_codegen(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a simplified copy of a JSON Schema, which OpenAPI code generators can handle.
 
-    Numbers get an explicit 64-bit format. Unions are merged into one type, which may be nullable.
+    Numbers get an explicit 64-bit format. A union is merged into one type, which may be nullable. A union that cannot
+    be merged becomes a schema that accepts any value.
     """
     schema = dict(exact_schema)
     is_union = "anyOf" in schema or isinstance(schema.get("type"), list)
