@@ -54,8 +54,7 @@ class SearchBurst:
         self._waitlist = waitlist
         self._stall_watchdog = StalledSearchWatchdog(node_client)
         self.size: int = 0
-        """The number of identical requests that are searching for a node, or waiting to search or to return a result.
-        """
+        """The number of identical requests that are searching, waiting to search, or waiting to return a result."""
         self._admission_lock = trio.StrictFIFOLock()
         """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
         self._admitted_requests: list[trio.Event] = []
