@@ -105,7 +105,10 @@ class AbsentPeerSearch:
                     self._ping_with_each_cluster_key(row, address)
 
     def _select_peers_to_ping(self, own_address: str) -> list[tuple[PeerRow, Address]]:
-        """Returns the absent peers that this agent should ping, with their last addresses, most recently lost first."""
+        """Returns the absent peers that this agent should ping, with their last addresses.
+
+        Only the `MAX_SEARCHED_PEERS` most recently lost peers are included.
+        """
         rows: list[PeerRow] = []
         for row in self._peers.rows.values():
             # Skip live peers. Also skip a peer that left on purpose and knows this agent's current address. If that

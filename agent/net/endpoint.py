@@ -100,7 +100,7 @@ class AddressWatcher:
         self._driver = driver
         self._stored_peers = tuple(known_peers)
         self._route_targets = self._stored_peers
-        """Addresses of peers and seeds. A node bound to 0.0.0.0 may advertise the local address that routes to them."""
+        """Addresses of peers and seeds. A node bound to all addresses may advertise the one that routes to them."""
         self._logged_error = ""
         self.no_address_reason: str = ""
         if isinstance(endpoint, ShoalError):
@@ -184,8 +184,8 @@ class AddressWatcher:
 
         Keeps the old address while no usable address is found.
 
-        Returns at once if the settings name a fixed address. A fixed link-local IPv6 address is still watched, because
-        the sockets must be rebound if its interface is re-created.
+        Returns at once if the settings allow only one address. A fixed link-local IPv6 address is still watched,
+        because the sockets must be rebound if its interface is re-created.
         """
         while can_own_address_change(self._gossip.advertise, self._gossip.bind) or "%" in self._bound_host.host:
             await trio.sleep(CHECK_SECONDS)
