@@ -123,8 +123,8 @@ def _decode_runtime_row_or_none(row: object, path: str) -> Runtime | None:
         return None
 
 
-# Caches decoded worker entries by their encoded bytes. A node gossips its whole list after each change, so most entries
-# have been validated before.
+# Caches the decoded worker entries that are still in use, by their encoded bytes. A node gossips its whole list after
+# each change, so most entries need not be validated again.
 _RUNTIME_CACHE: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
 _ROWS = list_of(Check(_decode_runtime_row_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

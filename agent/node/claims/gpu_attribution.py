@@ -157,8 +157,8 @@ class GpuMemoryAttribution:
         """
         pids_on_wrong_gpu = self._record_processes_on_wrong_gpu(device, gpu_claims, node_claims)
         self.strays[device.identity] = pids_on_wrong_gpu
-        # Detect that the agent has just restarted. This process has then never measured the GPU, but has loaded the
-        # GPU's unclaimed memory from disk.
+        # Detect that the agent has just restarted. The agent has then not measured the GPU yet, but has loaded an
+        # estimate of the GPU's unclaimed memory from disk.
         is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
         matches = self._match_processes_to_claims(device, gpu_claims, pids_on_wrong_gpu, is_restart=is_restart)
 
@@ -237,7 +237,7 @@ class GpuMemoryAttribution:
         matches: list[tuple[GpuUser, frozenset[int], bool]] = []
         candidates_by_pid: dict[int, frozenset[int]] = {}
         for process in processes:
-            # The process tree decides if the process, or one of its ancestors, holds a claim.
+            # If the process or one of its ancestors holds a claim, the process belongs to that claim.
             if held_claims := by_ancestry[process.pid]:
                 candidates_by_pid[process.pid] = held_claims
                 matches.append((process, held_claims, len(held_claims) == 1))

@@ -92,8 +92,8 @@ class QueueTicket:
     has_worker_priority: bool = False
     """True if this wait queue entry is for a worker (a long-running server), and is served before all jobs.
 
-    The flag is set on nodes that may stop one worker to free resources for another worker. Without this priority, a
-    waiting job would take the freed resources.
+    The flag is set on nodes where an on-demand worker runs or waits. Such a worker may be stopped to free resources for
+    another worker. Without this priority, a waiting job would take the freed resources.
     """
 
     @property
@@ -247,7 +247,7 @@ class QueuePlan:
                 heapq.heappush(heap, (current_key(ticket), index))
 
     def _offer_or_reserve_resources(self, ticket: QueueTicket) -> bool:
-        """Offers resources to a wait queue entry if its request fits now, or else reserves resources for it.
+        """Offers resources to a wait queue entry if they are free now, or else reserves them if the entry asks to.
 
         One entry stands for all callers on a node that wait for the same resources, and one offer serves one caller.
         Returns True if the entry should be visited again, because it could use another offer.
@@ -685,8 +685,8 @@ class QueuePlan:
 
         `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
         """
-        # The free resources may be kept for another service's worker that is being restarted. Say so if that alone
-        # blocks the request.
+        # The free resources may be kept for another worker that is being restarted. Say so if that alone blocks the
+        # request.
         replaced_worker = self._find_ended_worker_replaced_by(request)
         other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
@@ -717,7 +717,7 @@ class QueuePlan:
         """Returns which kind of earlier wait queue entry blocks a request for several claims that start together.
 
         Two multi-node requests can deadlock, if each has reserved a node that the other needs. The waiting agent uses
-        the result to detect that. The result is `NONE` for any other request.
+        the result to detect that. The result is `NONE` if the request's claims need not start together.
         """
         if not ticket.is_gang_request:
             return BlockerKind.NONE

@@ -29,7 +29,7 @@ class SharedMachineUsage(NamedTuple):
     granted: PoolAmounts = ()
     """How much of this agent's CPUs and memory the other agents have already handed out to claims."""
     unclaimed_used_mb: int | None = None
-    """The MiB of memory used by processes without a claim. Only agents that have memory claims are asked for this."""
+    """The MiB of memory used by processes without a claim, as reported by the other agents that have memory claims."""
     reserved_gpu_indexes: tuple[int, ...] = ()
     """The GPUs that the machine's system agent excludes from claims with the setting `reserve.gpus`."""
 
@@ -66,7 +66,7 @@ class AgentOnMachine(NamedTuple):
         return self.hostname is not None and self.hostname == other.hostname
 
     def reserves_gpu(self, gpu_key: str, me: AgentOnMachine) -> bool:
-        """Returns True if this system agent keeps all work off the GPU `gpu_key` with the setting `reserve.gpus`."""
+        """Returns True if this system agent has excluded the GPU `gpu_key` from claims (setting `reserve.gpus`)."""
         if not is_older(self.node.version, SHARING_SINCE):
             return gpu_key in self.neighbour.ownership.reserved
         # Before shoal 0.6.0, an agent does not gossip the ids of its reserved GPUs. If such an agent on this host has

@@ -162,17 +162,15 @@ class MemberKeyReports:
         reinstalled_ids = self.reinstalled_node_ids()
         for member in self._members():
             report = self.report_of(member)
-            # The member list is more recent than the saved keys of former members, so discard any saved entry.
             reported_ids = () if report is None else report.ids
             key_ids = local_key_ids if member.node_id == local_node_id else reported_ids
-            # Prefer the current member list to what is remembered about former members.
+            # The member list is more recent than the saved keys of former members, so discard any saved entry.
             absent.pop(member.node_id, None)
             if member.state.is_living:
-                # Record a node that is down only if it may come back. A short-lived (transient) node or a reinstalled
-                # node never returns under the same id.
                 living[member.node_id] = key_ids
             elif not member.is_transient and member.node_id.hex() not in reinstalled_ids:
-                # Record only nodes that may come back. Transient and reinstalled nodes never return under the same id.
+                # Record a node that is down only if it may come back. A short-lived (transient) node or a reinstalled
+                # node never returns under the same id.
                 absent[member.node_id] = key_ids
         return living, absent
 

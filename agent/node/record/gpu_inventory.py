@@ -274,8 +274,8 @@ class GpuInventory:
         """
         unmatched = list(scan.gpus)
         entries: list[_KnownGpu] = []
-        # A GPU without a UUID is matched by its PCI slot, so it also matches a removed GPU that once sat there. To
-        # avoid that mix-up, let the GPUs that are in service match first.
+        # A GPU without a UUID is matched by its location on the bus, so it also matches a removed GPU that once sat
+        # there. To avoid that mix-up, let the GPUs that are in service match first.
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
             gpu = next(filter(entry.is_same_gpu, unmatched), None)
             if gpu is not None:
@@ -337,7 +337,7 @@ def _describe_driver_fault(scan: GpuLook, vendor: str, number: int) -> str:
 
 def _describe_gpu_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault message for a GPU that is missing although its driver reports no error."""
-    # Report no fault if the GPU was already accepted as removed on purpose, for example by `shoal reload`.
+    # Report no fault if the GPU was already taken out of service without a fault, for example by `shoal reload`.
     if not entry.is_listed and not entry.loss:
         return ""
     if entry.gpu.vendor == "nvidia" and entry.gpu.number in scan.empty_mig_cards:
