@@ -8,11 +8,11 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from ..client.placement_rules import JOB_RULES, RULES, Rule
+from ..client.placement_rules import JOB_RULES, RULES, PlacementRuleDefinition
 from .parser import Argument, constraint_option, option
 
 
-def declare_placement_rule_flag(rule: Rule, help_prefix: str = "") -> Argument:
+def declare_placement_rule_flag(rule: PlacementRuleDefinition, help_prefix: str = "") -> Argument:
     """Declares the command-line flag of a placement rule. `help_prefix` is put before the rule's help text."""
     if rule.form.is_repeatable:
         return option(rule.usage, help_prefix + rule.about, dest=rule.keyword, action="append")

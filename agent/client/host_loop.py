@@ -20,7 +20,7 @@ _Result = TypeVar("_Result")
 _BLOCK_ENDED_MESSAGE = "the block of supervise has ended"
 
 
-class HostLoop:
+class EventLoopThreadBridge:
     """Lets threads run awaitables in the user's event loop, and lets tasks wait for the results of threads.
 
     One instance serves one `with` block of the user's program, and tracks the tasks that threads start for that block.
@@ -116,6 +116,6 @@ class HostLoop:
                 await self._wait_until_done(outcome)
 
 
-def bridge_to_current_loop() -> HostLoop:
+def create_thread_bridge_to_running_loop() -> EventLoopThreadBridge:
     """Returns an object through which threads can use the caller's event loop. Raises RuntimeError if none runs."""
-    return HostLoop(running_loop())
+    return EventLoopThreadBridge(running_loop())

@@ -11,7 +11,7 @@ from typing import Any
 
 from ...capabilities.record.release_features import is_older
 from ..errors import from_wire
-from .placement_rules import Rule, job_rules_set_in
+from .placement_rules import PlacementRuleDefinition, list_job_rules_set_in_options
 
 
 def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -20,7 +20,9 @@ def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping
     `version` is the agent's release. Call this for two kinds of reply only: an error, or the reply to a reservation of
     several claims at once (gang scheduling).
     """
-    unsupported_rules = [rule for rule in job_rules_set_in(args["options"]) if is_older(version, rule.since)]
+    unsupported_rules = [
+        rule for rule in list_job_rules_set_in_options(args["options"]) if is_older(version, rule.since)
+    ]
     if unsupported_rules and type(reply.get("err")) is dict:
         return {**reply, "err": _add_upgrade_advice_to_error(reply["err"], version, unsupported_rules)}
     if unsupported_rules and type(reply.get("ok")) is dict and reply["ok"].get("ok"):
@@ -28,7 +30,9 @@ def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping
     return reply
 
 
-def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
+def _add_upgrade_advice_to_error(
+    error: dict[str, Any], version: str, unsupported_rules: list[PlacementRuleDefinition]
+) -> dict[str, Any]:
     """Replaces an old agent's "unknown option" error with advice to upgrade, if the option is a placement rule.
 
     `unsupported_rules` are the request's rules that are newer than the agent's `version`. The advice goes into the
@@ -43,7 +47,9 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
     return {**error, "msg": message, "hint": None}
 
 
-def _find_rules_that_caused_error(error: dict[str, Any], unsupported_rules: list[Rule]) -> list[Rule]:
+def _find_rules_that_caused_error(
+    error: dict[str, Any], unsupported_rules: list[PlacementRuleDefinition]
+) -> list[PlacementRuleDefinition]:
     """Returns the placement rules that made an old agent reject the request, or [] if the cause is something else."""
     rejected_argument = from_wire(error).details.get("path")
     rejected_rules = [
@@ -57,7 +63,9 @@ def _find_rules_that_caused_error(error: dict[str, Any], unsupported_rules: list
     return rejected_rules
 
 
-def _add_ignored_rules_warning(response: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
+def _add_ignored_rules_warning(
+    response: dict[str, Any], version: str, unsupported_rules: list[PlacementRuleDefinition]
+) -> dict[str, Any]:
     """Returns a granted reservation with a warning that the agent, being too old, ignored some placement rules.
 
     An error would break existing programs, which have always been granted such reservations.

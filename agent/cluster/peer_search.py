@@ -133,6 +133,6 @@ class AbsentPeerSearch:
                 self._ping_with_each_cluster_key(row, address)
 
     def _ping_with_each_cluster_key(self, row: PeerRow, address: Address) -> None:
-        for key in self._keys.key_ids_for_absent_node(row.keys):
+        for key in self._keys.key_ids_for_pinging_absent_node(row.keys):
             with self._keys.seal.using(key):
                 self._ping_address(address)

@@ -18,7 +18,12 @@ import trio
 
 from ..api.registry import Answer, Api, Stream
 from ..callers.caller import Caller
-from ..client.protocol import INITIAL_STREAM_CREDIT, RESOURCE_HOLDING_CALLS, STREAM_END_TIMEOUT_SECONDS, EventJoiner
+from ..client.protocol import (
+    INITIAL_STREAM_CREDIT,
+    RESOURCE_HOLDING_CALLS,
+    STREAM_END_TIMEOUT_SECONDS,
+    StreamEventReassembler,
+)
 from ..errors import ShoalError, Unreachable, UsageError, wrap_unexpected_error
 from ..log import Log
 
@@ -94,7 +99,7 @@ class TaskStream:
         request = api.validate_request(definition, args, caller)
 
         sender, self._responses = trio.open_memory_channel[Answer](_choose_response_buffer_size(call))
-        self._event_joiner = EventJoiner()
+        self._event_joiner = StreamEventReassembler()
         """Reassembles a large event that the handler has split over several responses."""
         self._error: ShoalError | None = None
         """The error that ended the stream. `receive` raises it after returning all buffered responses."""

@@ -19,12 +19,12 @@ from ...capabilities.values.values import KEY_PATTERN
 from ..aio.client import Client as AsyncClient
 from ..client.client import Client
 from .adoption import reserved
-from .extras import missing_library
+from .extras import make_missing_library_error
 
 try:
     from distributed import Future, WorkerPlugin
 except ModuleNotFoundError as _error:
-    raise missing_library("shoal's part for Dask", "distributed") from _error
+    raise make_missing_library_error("shoal's part for Dask", "distributed") from _error
 
 from . import actor_process
 from .dask_cluster import ShoalCluster

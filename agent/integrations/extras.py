@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..errors import missing_libraries_error
 
 
-def missing_library(feature: str, package: str) -> ModuleNotFoundError:
+def make_missing_library_error(feature: str, package: str) -> ModuleNotFoundError:
     """Returns an error which says that a feature needs `package`, and how to install the package.
 
     The error is a ModuleNotFoundError, because that is what programs catch when they import optional modules.

@@ -23,14 +23,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..errors import BadArgument, NoMatch, ShoalError, Unreachable
-from .extras import missing_library
+from .extras import make_missing_library_error
 
 try:
     from submitit import helpers
     from submitit.core import core, job_environment, logger, utils
     from submitit.core.submission import process_job
 except ModuleNotFoundError as _error:
-    raise missing_library("shoal's executor", "submitit") from _error
+    raise make_missing_library_error("shoal's executor", "submitit") from _error
 
 if TYPE_CHECKING:
     from collections.abc import Generator

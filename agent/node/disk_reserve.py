@@ -1,7 +1,7 @@
 """Implements the setting `reserve.disk`: the node cordons itself (takes no new work) while a disk is too full.
 
-This module does no I/O. `daemon/parts` passes disk measurements to `DiskReserve`, and passes the resulting
-`DiskReserve.cordon_reason` to the node's schedule, which applies the cordon.
+This module does no I/O. `daemon/parts` passes disk measurements to `LowDiskSpaceTracker`, and passes the resulting
+`LowDiskSpaceTracker.cordon_reason` to the node's schedule, which applies the cordon.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _ShortageKind(enum.Enum):
     INODES = enum.auto()
 
 
-class DiskReserve:
+class LowDiskSpaceTracker:
     """Tracks which monitored paths are low on disk space or inodes, so that the node can stop taking new work."""
 
     def __init__(self, reserve_mb: int) -> None:

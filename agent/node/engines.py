@@ -47,7 +47,7 @@ async def watch_engines(
         )
         _log_new_warnings(sample, warned, logged_by_detection=set(map(str, logged_warnings())))
 
-        current = engines_from_sample(sample, round(clock.wall_step))
+        current = detected_engines_to_gossip_form(sample, round(clock.wall_step))
         has_any_engine = current.ollama_running or current.llama_server_running or current.models or current.servers
         has_published_before = published != Engines()
         if current != published and (has_any_engine or has_published_before):
@@ -75,7 +75,7 @@ def _detect_inference_engines(config: DetectConfig, previous_sample: survey.Engi
     return survey.sample_engines(facades=system_interfaces_for_probes(config), before=previous_sample)
 
 
-def engines_from_sample(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:
+def detected_engines_to_gossip_form(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:
     """Converts the detected state of the inference engines, such as Ollama, to the form that is gossiped.
 
     Engines report in wall time when a loaded model will be unloaded, but gossip uses the agent's own clock. `wall_step`

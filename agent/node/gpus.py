@@ -85,7 +85,7 @@ def is_uuid_prefix(name: int | str, uuids: Iterable[str | None]) -> bool:
     return text.startswith(("GPU-", "MIG-")) and any(uuid.upper().startswith(text) for uuid in uuids if uuid)
 
 
-def describe_small_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
+def format_hint_to_exclude_small_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
     """Returns a hint that tells the operator how to keep work off small GPUs, such as a display card.
 
     A GPU is small if it has far less memory than the node's largest GPU. `reserved` names the GPUs that already get no

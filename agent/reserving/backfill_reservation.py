@@ -39,7 +39,7 @@ Layout = Mapping[str, int]
 """How the claims of one request are distributed: the number of claims on each node, by node id."""
 
 
-class NodeForecast(NamedTuple):
+class PredictedNodeAvailability(NamedTuple):
     """A node's prediction of when it will have enough free resources for a waiting request.
 
     - `starts` holds the predicted times, on this agent's clock.
@@ -85,7 +85,7 @@ class BackfillReservation:
         """Records that a request was granted. The next request may then reserve on other nodes without delay."""
         self._move_cooldown_s = self._move_cooldown_until = 0.0
 
-    def review_reserved_nodes(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
+    def move_to_nodes_with_earliest_start(self, forecasts: Mapping[str, PredictedNodeAvailability], now: float) -> None:
         """Moves the waiting requests' reservation to the nodes on which they can start soonest.
 
         A move takes two calls: one begins it, and a later one finishes it after the new nodes have answered.
@@ -104,7 +104,7 @@ class BackfillReservation:
             self._keep_old_or_new_reserved_nodes(forecasts, current_start, now)
 
     def _begin_move_if_other_nodes_start_sooner(
-        self, forecasts: Mapping[str, NodeForecast], current_start: ForecastStart, now: float
+        self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
         """If other nodes promise a much earlier start than the reserved nodes, has them reserve resources too."""
         best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
@@ -112,7 +112,7 @@ class BackfillReservation:
         self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
 
     def _keep_old_or_new_reserved_nodes(
-        self, forecasts: Mapping[str, NodeForecast], current_start: ForecastStart, now: float
+        self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
         """Moves the reservation to the new nodes if they still promise a much earlier start, or else drops them."""
         trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
@@ -121,7 +121,7 @@ class BackfillReservation:
             self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
         self.trial_layout = {}
 
-    def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, NodeForecast]) -> bool:
+    def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, PredictedNodeAvailability]) -> bool:
         """Returns True if all the nodes to which the reservation may move have confirmed that they reserve resources.
 
         A node that is missing from `forecasts` is not waited for.
@@ -140,7 +140,7 @@ class BackfillReservation:
             self._move_cooldown_s = 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
         self._move_cooldown_until = now + self._move_cooldown_s
 
-    def _do_reserved_nodes_meet_placement_rules(self, forecasts: Mapping[str, NodeForecast]) -> bool:
+    def _do_reserved_nodes_meet_placement_rules(self, forecasts: Mapping[str, PredictedNodeAvailability]) -> bool:
         """Returns False if the reserved nodes no longer satisfy the request's rules for distributing its claims.
 
         The rules refer to node labels, such as the rack, and a label can change while the request waits.
@@ -162,7 +162,9 @@ class BackfillReservation:
         is_much_sooner = _GUESSED_WAIT_FACTOR * new_wait_s + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at - now
         return now >= self._move_cooldown_until and is_much_sooner
 
-    def _choose_nodes_with_earliest_start(self, forecasts: Mapping[str, NodeForecast], now: float) -> Layout:
+    def _choose_nodes_with_earliest_start(
+        self, forecasts: Mapping[str, PredictedNodeAvailability], now: float
+    ) -> Layout:
         """Returns the nodes on which the request could start soonest, with the number of claims on each node.
 
         In a tie, the nodes that already hold capacity back for the request win. Next, among nodes that would have to
@@ -183,7 +185,9 @@ class BackfillReservation:
         return {part.node.node_id: part.copies for part in self._shape.lay_out(capacity, now)}
 
 
-def _forecast_start_on_all_nodes(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:
+def _forecast_start_on_all_nodes(
+    layout: Layout, forecasts: Mapping[str, PredictedNodeAvailability]
+) -> ForecastStart | None:
     """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
     node_starts = [
         forecasts[node].first_start_with_room_for(copies) if node in forecasts else None

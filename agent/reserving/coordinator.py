@@ -37,7 +37,7 @@ from .request import NodeRefusal, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
 from .signals import ClaimSignals
 from .slow_drivers import SlowDriverWait, max_driver_wait_seconds
-from .waiters import Waiter
+from .waiters import QueuedClaimRequest
 from .waitlist import ProgressCallback, WaitingRequest, Waitlist
 
 # Timeout in seconds for a request that does not wait for capacity. It is below the client's default timeout of 10 s, so
@@ -190,7 +190,7 @@ class ClaimCoordinator:
         # Make a repeated request wait until the original request with the same claim id has finished.
         async with self._request_locks.setdefault(key, trio.Lock()):
             waiting_since = await self._determine_wait_start_time(request, arrived_at, wait)
-            waiter = Waiter(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
+            waiter = QueuedClaimRequest(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
             self._cancel_reports[key] = wait.report_cancel
             try:
                 # The timeouts normally count from the request's arrival. For a caller that has waited before, the step
@@ -251,7 +251,7 @@ class ClaimCoordinator:
         return reported_start
 
     async def _search_or_wait(
-        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome:
         """Searches for free capacity. If there is none and the request may wait, waits in the wait queue."""
         if not wait.seconds or (request.caller.uid, request.claim_id) in self._grants:
@@ -265,7 +265,7 @@ class ClaimCoordinator:
         return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
 
     async def _search_before_wait(
-        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome | None:
         """Searches for free capacity for a request that may wait. Returns None if it must join the wait queue.
 
@@ -280,7 +280,7 @@ class ClaimCoordinator:
         return await self._search_within_concurrency_limit(request, wait, started_at, request)
 
     async def _search_alongside_identical_requests(
-        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome | None:
         """Searches for a free node in parallel with identical requests, while keeping their order of arrival.
 

@@ -90,7 +90,7 @@ def _nodes_that_may_only_look_full(
     return [node for node in nodes if node.node_id not in already_asked_ids]
 
 
-def expected_run_mode(situation: Situation) -> Speed:
+def predict_whether_model_runs_on_gpu_or_cpu(situation: Situation) -> Speed:
     """Returns how a waiting request's model will run: on a GPU, partly offloaded to main memory, or on CPUs.
 
     A model of unknown size gets `Speed.CPU`, unless the request explicitly asks for GPUs.

@@ -307,7 +307,9 @@ class NodeClient:
 
     async def release_claims(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, even if the calling task is cancelled. Releases that fail are retried in the background."""
-        grants = self.releases.mark_for_release((GrantKey.from_claim(claim, caller) for claim in claims), caller)
+        grants = self.releases.mark_unused_claims_for_release(
+            (GrantKey.from_claim(claim, caller) for claim in claims), caller
+        )
 
         async def release_later(grant: GrantKey) -> None:
             await retry_until_answered(partial(self.releases.send_release, grant, is_late=True))

@@ -14,13 +14,13 @@ import trio
 from ...placement.resources.demand import Demand
 from .node_client import NodeClient
 from .request import ReserveOutcome, ReserveRequest
-from .waiters import Waiter
+from .waiters import QueuedClaimRequest
 from .waitlist import CANCELLED, WaitingRequest
 
 
 class _PendingSearch(NamedTuple):
     request: ReserveRequest
-    waiter: Waiter
+    waiter: QueuedClaimRequest
     scope: trio.CancelScope
 
 
@@ -33,7 +33,10 @@ class PendingSearches:
         """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 
     async def run_cancellable(
-        self, request: ReserveRequest, waiter: Waiter, search: Callable[[], Awaitable[ReserveOutcome | None]]
+        self,
+        request: ReserveRequest,
+        waiter: QueuedClaimRequest,
+        search: Callable[[], Awaitable[ReserveOutcome | None]],
     ) -> ReserveOutcome | None:
         """Runs `search` and returns its result, or `CANCELLED` if the request was cancelled meanwhile.
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ...capabilities.support.phrases import format_duration
 from .backfill_reservation import Layout
-from .node_ticket import NodeTicket
+from .node_ticket import NodeWaitQueueEntry
 
 
 class StartEstimate(NamedTuple):
@@ -33,7 +33,7 @@ class StartEstimate(NamedTuple):
     """
 
     @classmethod
-    def from_tickets(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> StartEstimate | None:
+    def from_tickets(cls, tickets: Sequence[NodeWaitQueueEntry], layout: Layout, now: float) -> StartEstimate | None:
         """Returns the estimated start of the oldest request in a set of identical waiting requests.
 
         `tickets` are the requests' entries in the nodes' wait queues, with each node's latest answer. `layout` gives
@@ -92,7 +92,7 @@ class StartEstimate(NamedTuple):
         return f"next, within {format_duration(unit_s * max(1, math.ceil(self.free_in / unit_s)))}"
 
 
-def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:
+def start_estimate_to_listing_fields(estimate: StartEstimate | None) -> dict[str, Any]:
     """Returns the fields that describe the estimate in a listing of waiting requests."""
     if estimate is None:
         return {"starts_within_s": None, "prospect": None, "evicts": False}
@@ -102,7 +102,7 @@ def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:
     return fields
 
 
-def _has_usable_start_prediction(ticket: NodeTicket) -> bool:
+def _has_usable_start_prediction(ticket: NodeWaitQueueEntry) -> bool:
     """Returns True if a node has predicted a start time that is worth showing to the user.
 
     A node may offer capacity and then refuse the claim, for example because its disk is full. That node's prediction is
@@ -121,13 +121,13 @@ def _estimate_start_on_all_reserved_nodes(
     return StartEstimate(max(estimate.ahead for estimate in estimates), max(estimate.free_in for estimate in estimates))
 
 
-def _estimate_start_after_eviction(tickets: Sequence[NodeTicket], layout: Layout) -> StartEstimate:
+def _estimate_start_after_eviction(tickets: Sequence[NodeWaitQueueEntry], layout: Layout) -> StartEstimate:
     """Returns the estimate for a request that only evictable workers block. Uses the node with the shortest queue."""
     status = min(tickets, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
     return StartEstimate(status.ahead, math.inf, is_swap=True, eviction=status.reason if status.may_evict else "")
 
 
-def _describe_blocking_jobs(tickets: Sequence[NodeTicket], layout: Layout) -> str:
+def _describe_blocking_jobs(tickets: Sequence[NodeWaitQueueEntry], layout: Layout) -> str:
     """Returns text that names the jobs that block a request on one node, preferably a reserved node. May be empty."""
     reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
     blocking_jobs = (

@@ -16,7 +16,7 @@ _PLACEHOLDER_SECONDS = 0.5
 
 
 @attrs.frozen(eq=False)
-class Waiter:
+class QueuedClaimRequest:
     """A request that waits for capacity.
 
     `limit` is the longest that the claim may last once granted: its time limit plus its grace period, in seconds.
@@ -39,22 +39,22 @@ class WaiterList:
     """
 
     def __init__(self) -> None:
-        self._waiters: list[Waiter] = []
+        self._waiters: list[QueuedClaimRequest] = []
         self._time_limit_counts: Counter[float] = Counter()
         self._tasks = 0
         self._cached_shortest_limit: float | None = None
         """The cached shortest time limit of the waiting requests, or None if it must be computed again."""
-        self._placeholder: Waiter | None = None
+        self._placeholder: QueuedClaimRequest | None = None
         self.placeholder_expires_at: float = math.inf
 
     def __len__(self) -> int:
         return len(self._waiters)
 
-    def __iter__(self) -> Iterator[Waiter]:
+    def __iter__(self) -> Iterator[QueuedClaimRequest]:
         return iter(self._waiters)
 
     @property
-    def first(self) -> Waiter | None:
+    def first(self) -> QueuedClaimRequest | None:
         """The oldest waiting request, or else the placeholder for a request that is expected soon, or else None."""
         return self._waiters[0] if self._waiters else self._placeholder
 
@@ -71,7 +71,7 @@ class WaiterList:
             return self._cached_shortest_limit
         return min(self._cached_shortest_limit, self._placeholder.limit)
 
-    def add(self, waiter: Waiter) -> None:
+    def add(self, waiter: QueuedClaimRequest) -> None:
         insort(self._waiters, waiter, key=lambda queued: queued.since)
         self._time_limit_counts[waiter.limit] += 1
         self._tasks += waiter.tasks
@@ -82,7 +82,7 @@ class WaiterList:
         if waiter.tasks > 1 or (self._placeholder is not None and self._placeholder.tasks == 1):
             self.expire_placeholder(math.inf)
 
-    def remove(self, waiter: Waiter) -> None:
+    def remove(self, waiter: QueuedClaimRequest) -> None:
         self._waiters.remove(waiter)
         self._tasks -= waiter.tasks
         self._time_limit_counts[waiter.limit] -= 1
@@ -91,7 +91,7 @@ class WaiterList:
             if waiter.limit == self._cached_shortest_limit:
                 self._cached_shortest_limit = None
 
-    def keep_place_for_next_task(self, granted_waiter: Waiter, now: float) -> None:
+    def keep_place_for_next_task(self, granted_waiter: QueuedClaimRequest, now: float) -> None:
         """Briefly keeps the queue position of a granted request's caller, if that caller has more tasks to request."""
         if granted_waiter.tasks > 1:
             self._placeholder = attrs.evolve(granted_waiter, since=now, tasks=granted_waiter.tasks - 1)
@@ -101,7 +101,9 @@ class WaiterList:
         if now >= self.placeholder_expires_at:
             self._placeholder, self.placeholder_expires_at = None, math.inf
 
-    def oldest_eligible_waiter(self, max_duration_s: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
+    def oldest_eligible_waiter(
+        self, max_duration_s: float, busy: Container[QueuedClaimRequest], skip: int = 0
+    ) -> QueuedClaimRequest | None:
         """Returns the oldest waiter that is not in `busy` and whose time limit is at most `max_duration_s` seconds.
 
         The first `skip` matching waiters are passed over, wrapping around to the oldest if there are too few.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from ..node.claims.claim import ClaimRequest
 from ..protocol.frames import Answer
-from .start_estimate import estimate_fields
+from .start_estimate import start_estimate_to_listing_fields
 from .waitlist import WaitingRequest
 
 
@@ -70,7 +70,7 @@ def join_waiters_with_queue_entries(
     # `holder_name` is the name of the agent that made the request.
     rows += (ticket for ticket in merged_tickets if ticket["holder_name"] not in reporting_agents)
     # Agents older than shoal 0.4 send no start estimate, so fill in empty fields.
-    return _sort_by_longest_wait(estimate_fields(None) | row for row in rows)
+    return _sort_by_longest_wait(start_estimate_to_listing_fields(None) | row for row in rows)
 
 
 def _merge_rows(

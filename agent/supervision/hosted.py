@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any, Protocol
 
 from ..client.client import Client
-from ..client.host_loop import HostLoop, bridge_to_current_loop
+from ..client.host_loop import EventLoopThreadBridge, create_thread_bridge_to_running_loop
 from ..client.loops.in_thread import start_in_thread
 from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
-from ..client.start_claims import get_interruptible_start_claims
+from ..client.start_claims import get_interruptible_worker_launch
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .observer import WatchingClient
@@ -34,7 +34,7 @@ class _EmbeddedClient(WatchingClient, Protocol):
 class AsyncSupervisor:
     """A running supervisor, as `async with agent.supervise(...)` gives it."""
 
-    def __init__(self, supervisor: Supervisor, loop: HostLoop) -> None:
+    def __init__(self, supervisor: Supervisor, loop: EventLoopThreadBridge) -> None:
         self._supervisor = supervisor
         self._loop = loop
 
@@ -71,7 +71,7 @@ class SupervisorContextManager:
         await self._async_block.__aexit__(*exception)
 
     @contextlib.contextmanager
-    def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
+    def _run_supervisor(self, loop: EventLoopThreadBridge | None, abandoned: Future[None]) -> Generator[Supervisor]:
         """Runs the supervisor during the `with` block, on the embedded agent or else on a new client.
 
         `loop` is the event loop in which an async `start` function runs. Completing the future `abandoned` closes the
@@ -94,7 +94,7 @@ class SupervisorContextManager:
 
         Starting and stopping the supervisor both block, so each runs in a thread to keep the event loop responsive.
         """
-        loop = bridge_to_current_loop()
+        loop = create_thread_bridge_to_running_loop()
         stack = contextlib.ExitStack()
         # If `stop_supervisor` gives up waiting for the startup, it completes this future, which closes the client.
         abandoned = Future[None]()
@@ -116,7 +116,7 @@ class SupervisorContextManager:
             await loop.close(after=start_in_thread(_THREAD_NAME, stop_supervisor))
 
 
-def _run_awaitable_in_event_loop(loop: HostLoop, started: Awaitable[object]) -> object:
+def _run_awaitable_in_event_loop(loop: EventLoopThreadBridge, started: Awaitable[object]) -> object:
     """Runs an async `start` function as a task of the program's event loop, and blocks until the task has finished."""
-    start = get_interruptible_start_claims()
+    start = get_interruptible_worker_launch()
     return loop.run_from_thread(started, on_task_start=start and start.bind_to_current_task)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from ..client.start_claims import StartClaims
+from ..client.start_claims import WorkerLaunchClaimTracker
 from ..jobs.queue.process.start_lock import StartLock
 from ..jobs.submitting import Job
 from .core.start_origins import ClaimKey, StartOrigins
@@ -25,7 +25,7 @@ class StartRecord:
 
     number: int
     start_lock: StartLock = field(default_factory=StartLock)
-    claims: StartClaims = field(default_factory=StartClaims)
+    claims: WorkerLaunchClaimTracker = field(default_factory=WorkerLaunchClaimTracker)
     job: Job | None = None
     """The job that runs the worker, if the start function has returned one."""
 

@@ -20,7 +20,7 @@ from .worker_calls import has_claim_ended
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
-    from ..client.start_claims import StartClaims
+    from ..client.start_claims import WorkerLaunchClaimTracker
 
 # Maximum time that a worker's job waits for the node that was chosen for it. Another job may have taken the node first.
 _GRANT_TIMEOUT_SECONDS = 3.0
@@ -64,7 +64,7 @@ def run_start_function(
     return None
 
 
-def watch_for_actor_load_failure(client: AnyClient, claims: StartClaims) -> StartFailure | None:
+def watch_for_actor_load_failure(client: AnyClient, claims: WorkerLaunchClaimTracker) -> StartFailure | None:
     """Detects an actor that crashes while it loads, by polling the resource claims that were reserved for it.
 
     Returns a failure if all those claims end before the actor is listed as a worker. Some actors publish nothing while

@@ -11,7 +11,7 @@ import time
 
 import attrs
 from shoal.agent.node.claims.queue_messages import ForecastStart
-from shoal.agent.reserving.backfill_reservation import BackfillReservation, NodeForecast
+from shoal.agent.reserving.backfill_reservation import BackfillReservation, PredictedNodeAvailability
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import (
     Demand,
@@ -109,9 +109,9 @@ class Group:
         outlooks = {}
         for part, _, _ in nodes:
             start = ForecastStart(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)
-            outlooks[part.node.node_id] = NodeForecast(part, [start], reserves=0)
+            outlooks[part.node.node_id] = PredictedNodeAvailability(part, [start], reserves=0)
         reservation = BackfillReservation(*self.shape)
-        reservation.review_reserved_nodes(outlooks, NOW)
+        reservation.move_to_nodes_with_earliest_start(outlooks, NOW)
         return reservation.layout, [(part.node.name, part.copies, part.spares_minor, room) for part, room, _ in nodes]
 
 

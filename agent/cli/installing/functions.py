@@ -20,7 +20,7 @@ from typing import Any, Literal, get_args
 from ....capabilities.values.checks import check_name
 from ....capabilities.values.errors import ValueRefused
 from ...client import requests
-from ...client.placement_rules import job_rules_set_in, parse_placement_rules, validate_rules_for_workers
+from ...client.placement_rules import list_job_rules_set_in_options, parse_placement_rules, validate_rules_for_workers
 from ...errors import BadArgument, DeadlinePassed, ShoalError
 from ...jobs.model.options import as_list, parse_job_options
 from ...jobs.system.ssh import shoal_command_line
@@ -149,7 +149,7 @@ def _placement_rules_to_flags(options: object) -> list[str]:
     validate_rules_for_workers(rules)
     return [
         f"{rule.flag}={text}"
-        for rule in job_rules_set_in(rules)
+        for rule in list_job_rules_set_in_options(rules)
         for text in rule.form.format_flag_values(rules[rule.keyword])
     ]
 

@@ -41,7 +41,7 @@ class NoModelError(ValueError):
     """The folder does not have the model that was asked for."""
 
 
-def figures_of(model_path: str) -> ModelFigures:
+def read_local_model_figures(model_path: str) -> ModelFigures:
     """Returns the size and dimensions of the model at a local path.
 
     The path may be a folder, a GGUF file, another weights file, or a JSON configuration in the model's folder.

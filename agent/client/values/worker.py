@@ -100,7 +100,7 @@ class Workers(tuple[Worker, ...], ViewSummaryMixin):  # noqa: SLOT001 - a tuple 
         return cls(map(Worker.of, answer["workers"]), supervisors, answer.get("changes_s"), picture, notes)
 
 
-def of_user(workers: Workers, user: object) -> Workers:
+def filter_workers_by_user(workers: Workers, user: object) -> Workers:
     """Returns only the workers and supervisors that belong to `user`, in the same order. None selects all users."""
     if user is None:
         return workers

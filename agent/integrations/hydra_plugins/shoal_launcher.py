@@ -32,8 +32,8 @@ class ShoalLauncher(Launcher):
         try:
             module = import_module("hydra_plugins.hydra_submitit_launcher.submitit_launcher")
         except ModuleNotFoundError as error:
-            missing_library = import_module("shoal.agent.integrations.extras").missing_library
-            raise missing_library("hydra/launcher=shoal", "hydra-submitit-launcher") from error
+            make_missing_library_error = import_module("shoal.agent.integrations.extras").missing_library
+            raise make_missing_library_error("hydra/launcher=shoal", "hydra-submitit-launcher") from error
         self._launcher = module.BaseSubmititLauncher(**parameters)
         self._launcher._EXECUTOR = "shoal"  # noqa: SLF001 - Hydra's own subclasses choose their executor this way
 

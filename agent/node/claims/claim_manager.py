@@ -465,7 +465,7 @@ class ClaimManager:
                 if current_claim is not None:
                     await self.cancel(current_claim, reason)
 
-            await self._store.rewrite_if_due()
+            await self._store.write_snapshot_if_due()
             await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
 
     def _schedule_background_check(self) -> None:
@@ -476,7 +476,7 @@ class ClaimManager:
             len(self.ledger)
             or self._permanent_workers
             or queue_needs_polling
-            or self._store.needs_rewrite
+            or self._store.is_snapshot_outdated
             or self.accounting.next_update_at < math.inf
         )
         if not has_something_to_check:

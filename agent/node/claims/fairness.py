@@ -75,7 +75,7 @@ class ClusterShare(NamedTuple):
     held: int
     total: int
 
-    def excluding_node(self, node_id: str) -> UserShare:
+    def share_held_on_other_nodes(self, node_id: str) -> UserShare:
         """Returns how much the user holds on all nodes except `node_id`.
 
         The result is sent to the node `node_id`. That node adds the user's local claims itself, because it knows them

@@ -72,7 +72,7 @@ class GpuMemoryAttribution:
         self.strays: dict[str, Mapping[int, str]] = {}
         """The processes that use a GPU that their claim does not include, as {GPU id: {pid: claim id}}."""
 
-    def record_holder_pid(self, claim: Claim, pid: int) -> None:
+    def record_claiming_process(self, claim: Claim, pid: int) -> None:
         """Records the local process that last requested or renewed the claim. The pid 0 (unknown) is ignored."""
         if pid:
             _put_and_evict_oldest(self._holder_pid_by_fence, claim.fence, pid)

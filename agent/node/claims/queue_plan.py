@@ -41,7 +41,7 @@ from .claim import Claim, ClaimRequest
 from .eviction import EvictionCandidate, EvictionSet, describe_wait_for_idle_workers
 from .forecast import (
     ClaimEndPredictor,
-    TimedAllocation,
+    ResourcesAtTime,
     claim_to_allocation,
     forecast_grants,
     free_resources_for_replacement_worker,
@@ -138,7 +138,7 @@ class QueuePosition(NamedTuple):
 
     stock: Stock
     ahead: int = 0
-    turns: tuple[tuple[QueueTicket, TimedAllocation], ...] = ()
+    turns: tuple[tuple[QueueTicket, ResourcesAtTime], ...] = ()
     reservations: tuple[_Reservation, ...] = ()
 
     def free_resources_until(self, end: float) -> Stock:
@@ -198,7 +198,8 @@ class QueuePlan:
         self._free_stock = accounting.unrestricted_stock
         """All resources that are free on this node, before anything is offered, reserved or kept for a worker."""
         self._kept_resources_by_ended_worker = {
-            ended: claim_to_allocation(ended.claim, self._measurement.devices) for ended in services.kept_vacancies
+            ended: claim_to_allocation(ended.claim, self._measurement.devices)
+            for ended in services.awaiting_replacement
         }
         """Maps each worker that has just ended to the resources that are kept free for its replacement."""
         self._stock_without_kept = reduce(
@@ -305,14 +306,16 @@ class QueuePlan:
         # deadlines, each of which lets the work borrow from more reservations.
         best = _ResourcesForClaimsThatFit()
         for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
-            free_resources = self.free_resources_for(ticket.request, position, deadline)
+            free_resources = self.resources_available_to_request(ticket.request, position, deadline)
             grants = islice(forecast_grants(free_resources, (), demand, binding, self.now), ticket.size)
             allocations = [grant.amounts for grant in grants]
             if len(allocations) > len(best.copies):
                 best = _ResourcesForClaimsThatFit(allocations, deadline)
         return best
 
-    def free_resources_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
+    def resources_available_to_request(
+        self, request: ClaimRequest, position: QueuePosition, end: float = math.inf
+    ) -> Stock:
         """Returns the resources that are free for a request at `position` in the wait queue, if its work ends by `end`.
 
         If the request replaces a worker that has just ended, the resources kept for the replacement are included.
@@ -336,7 +339,7 @@ class QueuePlan:
         position = self._end_of_queue
         ends_at = self.now + min(ticket.summary.limit, _ASSUMED_RUN_SECONDS)
         offers = (
-            (ticket, TimedAllocation(ends_at, is_certain=False, amounts=allocation)) for allocation in allocations
+            (ticket, ResourcesAtTime(ends_at, is_certain=False, amounts=allocation)) for allocation in allocations
         )
         self._end_of_queue = position._replace(
             stock=reduce(Stock.with_allocation, allocations, position.stock), turns=(*position.turns, *offers)
@@ -375,12 +378,12 @@ class QueuePlan:
 
     def _forecast_claim_starts_after_eviction(
         self, ticket: QueueTicket, position: QueuePosition, eviction_set: EvictionSet
-    ) -> list[TimedAllocation]:
+    ) -> list[ResourcesAtTime]:
         """Returns when each claim of a wait queue entry could start, if only the workers in `eviction_set` stop.
 
         The entry thus reserves the resources that those workers will free, even if another GPU would be free sooner.
         """
-        worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
+        worker_ends = sorted(worker.expected_resource_release for worker in eviction_set.candidates)
         free_resources = position.free_resources_until(math.inf)
         demand, binding = self._resolve_request_demand(ticket.request)
         grants = forecast_grants(free_resources, worker_ends, demand, binding, self.now)
@@ -425,7 +428,7 @@ class QueuePlan:
         if not candidates:
             return None
         claim_count = ticket.summary.reserves or 1
-        return EvictionSet.choose(
+        return EvictionSet.choose_workers_to_evict(
             position.free_resources_until(math.inf),
             candidates,
             lambda stock: self.fits(stock, ticket.request, claim_count),
@@ -436,8 +439,8 @@ class QueuePlan:
         ticket: QueueTicket,
         position: QueuePosition,
         max_claims: int,
-        get_claim_ends: Callable[[], Iterable[TimedAllocation]],
-    ) -> list[TimedAllocation]:
+        get_claim_ends: Callable[[], Iterable[ResourcesAtTime]],
+    ) -> list[ResourcesAtTime]:
         """Returns when each of the claims that a wait queue entry asks for could start, for up to `max_claims` claims.
 
         `get_claim_ends` returns when the running claims are assumed to end, earliest first.
@@ -446,7 +449,7 @@ class QueuePlan:
         free_now = position.free_resources_until(math.inf)
         other_ends = self._forecast_ends_of_queued_work_and_evicted_workers(ticket, position)
 
-        def forecast_from(free_resources: Stock) -> list[TimedAllocation]:
+        def forecast_from(free_resources: Stock) -> list[ResourcesAtTime]:
             all_ends = heapq.merge(get_claim_ends(), other_ends)
             return list(islice(forecast_grants(free_resources, all_ends, demand, binding, self.now), max_claims))
 
@@ -462,18 +465,18 @@ class QueuePlan:
 
     def _forecast_ends_of_queued_work_and_evicted_workers(
         self, ticket: QueueTicket, position: QueuePosition
-    ) -> list[TimedAllocation]:
+    ) -> list[ResourcesAtTime]:
         """Returns when the work ahead of a wait queue entry, and any evictable workers, will free their resources."""
         # Start with the work that has been offered resources, and is about to start.
         ends = [end for _, end in position.turns]
-        ends += [worker.expected_end for worker in self._list_eviction_candidates(ticket, position)]
+        ends += [worker.expected_resource_release for worker in self._list_eviction_candidates(ticket, position)]
         # Pretend that work with a reservation ends as soon as it starts. All large requests then choose the node that
         # will be empty first, instead of each keeping a different node idle. Workers that are served before jobs are
         # left out, because they run for a long time.
         for reservation in position.reservations:
             if not reservation.ticket.has_worker_priority:
                 ends += [
-                    TimedAllocation(reservation.start, reservation.is_certain, allocation)
+                    ResourcesAtTime(reservation.start, reservation.is_certain, allocation)
                     for allocation in reservation.copies
                 ]
         ends.sort()
@@ -498,7 +501,7 @@ class QueuePlan:
         """
         return not (claim.idle_limit_s or self._services.is_permanent_worker(claim))
 
-    def _expected_claim_ends(self) -> Iterator[TimedAllocation]:
+    def _expected_claim_ends(self) -> Iterator[ResourcesAtTime]:
         """Yields when each claim is expected to end, earliest first.
 
         The ends are computed lazily, because most forecasts need only the first few.
@@ -511,7 +514,7 @@ class QueuePlan:
         return heapq.merge(self._end_predictor.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
 
     @cached_property
-    def _pessimistic_claim_ends(self) -> list[TimedAllocation]:
+    def _pessimistic_claim_ends(self) -> list[ResourcesAtTime]:
         """Pessimistic estimates of when the running claims end, which waiting agents use to choose a node.
 
         A claim without a time limit is assumed to last at least as long as its user's previous claim.
@@ -584,7 +587,7 @@ class QueuePlan:
         starts = list(islice(grants, claim_count))
         return starts[-1].at if len(starts) == claim_count else math.inf
 
-    def tickets_delayed_in(self, other_plan: QueuePlan) -> Iterator[QueueTicket]:
+    def entries_starting_later_in_plan(self, other_plan: QueuePlan) -> Iterator[QueueTicket]:
         """Yields the wait queue entries whose reservation starts later in `other_plan`, or is missing there."""
         other_starts = {reservation.ticket: reservation.start for reservation in other_plan.position(None).reservations}
         return (
@@ -626,7 +629,9 @@ class QueuePlan:
         # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
         freed_by_workers = (worker.amounts for worker in self._list_eviction_candidates(ticket, position))
         free_resources = reduce(release_allocation, freed_by_workers, position.free_resources_until(math.inf))
-        blocking = EvictionSet.choose(free_resources, jobs, lambda stock: self.fits(stock, ticket.request, 1))
+        blocking = EvictionSet.choose_workers_to_evict(
+            free_resources, jobs, lambda stock: self.fits(stock, ticket.request, 1)
+        )
         if blocking is None:
             return ""
         descriptions = [job.text for job in blocking.candidates[:_MAX_BLOCKERS_NAMED]]
@@ -690,7 +695,9 @@ class QueuePlan:
         replaced_worker = self._find_ended_worker_replaced_by(request)
         other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
-        if other_workers and not self.fits(self.free_resources_for(request, front_of_queue), request, claim_count):
+        if other_workers and not self.fits(
+            self.resources_available_to_request(request, front_of_queue), request, claim_count
+        ):
             worker = _describe_worker(other_workers[0])
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
@@ -764,7 +771,7 @@ class QueuePlan:
         return ticket_by_gpu
 
 
-def _count_claims_by_start_time(claim_starts: Iterable[TimedAllocation], now: float) -> tuple[ForecastStart, ...]:
+def _count_claims_by_start_time(claim_starts: Iterable[ResourcesAtTime], now: float) -> tuple[ForecastStart, ...]:
     """Returns, for each expected start, the seconds until that start and how many claims will fit by then."""
     starts: list[ForecastStart] = []
     claims_so_far = 0

@@ -104,18 +104,18 @@ class ClaimStore:
         """The last write error that was logged. It is kept so that a repeated error is logged only once."""
 
     @property
-    def needs_rewrite(self) -> bool:
+    def is_snapshot_outdated(self) -> bool:
         """True if the snapshot file of all claims is outdated, even if the change log has the missing changes."""
         return self._state is not None and (self._has_log_entries or self._stored_revision < self._revision)
 
-    async def rewrite_if_due(self) -> None:
+    async def write_snapshot_if_due(self) -> None:
         """Writes a new snapshot of all claims, if the snapshot on disk is outdated.
 
         The write is postponed if the change log already has all changes and the last snapshot is recent.
         """
         snapshot_interval_s = _SNAPSHOT_PAUSE_SECONDS_PER_CLAIM * len(self._stored_claim_ids or ())
         is_recent = time.monotonic() < self._last_snapshot_at + snapshot_interval_s
-        if self.needs_rewrite and (self._stored_revision < self._revision or not is_recent):
+        if self.is_snapshot_outdated and (self._stored_revision < self._revision or not is_recent):
             await self.write_or_log_error(whole=True)
 
     def mark_dirty(self) -> None:
@@ -125,7 +125,7 @@ class ClaimStore:
     def append_changes_if_disk_is_fast(self) -> None:
         """Appends the latest changes to the change log at once, if that is possible without a thread.
 
-        Otherwise the changes are stored later, by the periodic call of `rewrite_if_due`.
+        Otherwise the changes are stored later, by the periodic call of `write_snapshot_if_due`.
         """
         self.mark_dirty()
         if self._state is not None and self._write_finished is None:
@@ -195,7 +195,7 @@ class ClaimStore:
 
         Older releases read only the snapshot, and would miss changes that are only in the change log.
         """
-        if self._state is not None and self.needs_rewrite:
+        if self._state is not None and self.is_snapshot_outdated:
             with contextlib.suppress(StateUnusable):
                 self._save_snapshot(self._state, self._encode_snapshot(self._get_contents()))
 

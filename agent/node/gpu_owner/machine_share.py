@@ -98,7 +98,9 @@ def _is_separate_running_agent(me: AgentOnMachine, other: AgentOnMachine) -> boo
     return is_running and other.node.addr != me.node.addr
 
 
-def sum_neighbour_grants(me: AgentOnMachine, neighbours: Sequence[AgentOnMachine]) -> SharedMachineUsage:
+def sum_resources_claimed_via_other_agents(
+    me: AgentOnMachine, neighbours: Sequence[AgentOnMachine]
+) -> SharedMachineUsage:
     """Returns how much of this agent's CPUs and memory the other agents on the machine have handed out to claims.
 
     This agent may be confined to part of the machine by a cgroup limit, as in a container. So the claims inside and
@@ -156,7 +158,7 @@ def _int_label_or_zero(node: NodeRecord, label: str) -> int:
     return value if type(value := node.get(label)) is int else 0
 
 
-def governing_system_agents(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
+def system_agents_to_obey(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
     """Returns the machine's system agents, whose cordon and reserved GPUs an agent embedded in a program obeys.
 
     Returns [] if `me` is not embedded. A system agent that has stopped still counts, until another system agent runs

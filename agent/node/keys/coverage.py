@@ -18,7 +18,7 @@ EXPOSED_KEYS_HINT = (
 
 
 @attrs.frozen(kw_only=True)
-class KeyDistribution:
+class KeyInstallationStatus:
     """Says how many living members have and use one encryption key, and which members do not.
 
     `have` counts the members that can decrypt with the key, and `using` counts the members that encrypt with it.
@@ -40,7 +40,7 @@ class KeyDistribution:
 
 
 @attrs.frozen(kw_only=True)
-class KeyRingDistribution:
+class ClusterKeyStatus:
     """Lists the cluster's encryption keys, and says which members have each key.
 
     `in_use` is the id of the key with which this node encrypts. `target` is the id of the new key of a running
@@ -53,7 +53,7 @@ class KeyRingDistribution:
     members: int
     gone: tuple[str, ...]
     stored: bool
-    keys: tuple[KeyDistribution, ...]
+    keys: tuple[KeyInstallationStatus, ...]
 
 
 KeyIdsByNode = Mapping[bytes, tuple[str, ...]]
@@ -62,7 +62,7 @@ KeyIdsByNode = Mapping[bytes, tuple[str, ...]]
 
 def count_nodes_per_key(
     ring: KeyRing, live: KeyIdsByNode, gone: KeyIdsByNode, *, target: str, stored: bool
-) -> KeyRingDistribution:
+) -> ClusterKeyStatus:
     """Counts, for each encryption key, which nodes have the key and which nodes encrypt with it.
 
     `live` and `gone` map the living and the absent nodes to their key ids. Each node encrypts with its first key. The
@@ -71,7 +71,7 @@ def count_nodes_per_key(
     ids_on_living_nodes = (key_id for key_ids in live.values() for key_id in key_ids)
     all_key_ids = dict.fromkeys((*ring.ids, *ids_on_living_nodes))
     keys = tuple(
-        KeyDistribution(
+        KeyInstallationStatus(
             id=key_id,
             in_use=key_id == ring.in_use,
             have=sum(key_id in key_ids for key_ids in live.values()),
@@ -82,7 +82,7 @@ def count_nodes_per_key(
         )
         for key_id in all_key_ids
     )
-    return KeyRingDistribution(
+    return ClusterKeyStatus(
         in_use=ring.in_use, target=target, members=len(live), gone=_node_ids_to_hex(gone), stored=stored, keys=keys
     )
 

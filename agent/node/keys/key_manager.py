@@ -39,13 +39,13 @@ from .authority import (
     KeyDocumentVerdict,
     adopt_key_document,
     document_verifiable_by_new_nodes,
-    highest_rank_of_proving_keys,
+    highest_trust_level_of_signing_keys,
     is_recent_past_epoch,
     judge_key_document,
     next_epoch,
     sign_and_adopt_document,
 )
-from .coverage import KeyDistribution, KeyRingDistribution, count_nodes_per_key
+from .coverage import ClusterKeyStatus, KeyInstallationStatus, count_nodes_per_key
 from .document import MAX_REMOVED_KEYS, DocumentVersion, KeyDocument, KeyReport
 from .reports import MemberKeyReports
 from .store import StoredKeys, load_initial_keys, ring_with_extra_keys, warn_if_keys_exposed
@@ -151,7 +151,7 @@ class KeyManager:
         """The keys that an operator put on this machine, through the key file or `shoal keys install --here`."""
         return (*self._file_ring.keys, *self._stored.own)
 
-    def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
+    def key_ids_for_pinging_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
         """Returns the ids of the encryption keys with which to ping a node that is down.
 
         These are the current keys that the node had when it was last seen (`last_known_ids`). A node that has missed a
@@ -180,7 +180,7 @@ class KeyManager:
     def handle_key_report(self, member: Member) -> None:
         """Handles a member's newly gossiped key ids. If the cluster's key list is attached, queues it for checking."""
         if (document := self.reports.handle_key_report(member)) is not None and member.node_id != self._local_node_id():
-            self._queue_document(document, member, self.reports.trusted_epochs())
+            self._queue_received_key_document(document, member, self.reports.trusted_epochs())
         self.schedule_key_report_refresh()
 
     def recheck_refused_documents(self) -> None:
@@ -193,12 +193,14 @@ class KeyManager:
             epochs = self.reports.trusted_epochs(count_as_check=True)
             for document, member in self.reports.documents_with_senders():
                 if self.refused_documents.get((member.node_id, document.order)) == KeyDocumentVerdict.FAR.value:
-                    self._queue_document(document, member, epochs)
+                    self._queue_received_key_document(document, member, epochs)
                     # Schedule another check. A version number is trusted only after peers have reported it in many
                     # consecutive checks.
                     self.schedule_key_report_refresh()
 
-    def _queue_document(self, document: KeyDocument, member: Member, trusted_epochs: Sequence[int]) -> None:
+    def _queue_received_key_document(
+        self, document: KeyDocument, member: Member, trusted_epochs: Sequence[int]
+    ) -> None:
         """Queues a list of cluster keys that a member has gossiped, to be adopted or refused later.
 
         The decision waits for the key changes in progress, because a new key may be needed to verify the list.
@@ -212,9 +214,9 @@ class KeyManager:
         while True:
             await self._document_queued.wait()
             self._document_queued = trio.Event()
-            await self.process_queued_documents()
+            await self.adopt_or_refuse_queued_documents()
 
-    async def process_queued_documents(self) -> None:
+    async def adopt_or_refuse_queued_documents(self) -> None:
         """Adopts or refuses each key list that has been received from other members so far."""
         for member_id in list(self._queued_documents):
             await self.changes.execute(partial(self.plan_document_adoption, member_id))
@@ -224,7 +226,7 @@ class KeyManager:
 
         If the list is refused, the planned change only logs the refusal, once per list.
         """
-        # Do nothing if a concurrent call of `process_queued_documents` has already handled this member's list.
+        # Do nothing if a concurrent call of `adopt_or_refuse_queued_documents` has already handled this member's list.
         if member_id not in self._queued_documents:
             return PlannedChange(apply=lambda: None)
         document, trusted_epochs = self._queued_documents.pop(member_id)
@@ -233,7 +235,7 @@ class KeyManager:
         if verdict is not KeyDocumentVerdict.FOLLOW:
             return PlannedChange(apply=partial(self._record_refused_document, document, member_id, verdict))
 
-        proof_rank = highest_rank_of_proving_keys(document, self._stored, known_keys) or 0
+        proof_rank = highest_trust_level_of_signing_keys(document, self._stored, known_keys) or 0
         new_state = adopt_key_document(document, self._stored, proof_rank)
         store = None if self._state is None else partial(new_state.save_or_queue, self._state)
         return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
@@ -354,7 +356,7 @@ class KeyManager:
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
 
-    def key_distribution(self) -> KeyRingDistribution:
+    def key_distribution(self) -> ClusterKeyStatus:
         """Returns which members have which encryption keys, as far as this node knows.
 
         Nodes that have left count like dead nodes, because they may come back with their old keys, for example after a
@@ -419,7 +421,7 @@ class KeyManager:
             installed_id = activation.apply()
             # Check the members' key lists again, because the new key may authenticate a list that was refused.
             for document, member in self.reports.documents_with_senders():
-                self._queue_document(document, member, self.reports.trusted_epochs())
+                self._queue_received_key_document(document, member, self.reports.trusted_epochs())
             return installed_id
 
         return PlannedChange(store=activation.store, apply=activate_and_recheck_documents)
@@ -571,7 +573,7 @@ class KeyManager:
             key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
-    def _installation_status_of_key(self, wanted_key_id: str) -> KeyDistribution:
+    def _installation_status_of_key(self, wanted_key_id: str) -> KeyInstallationStatus:
         return next(key_coverage for key_coverage in self.key_distribution().keys if key_coverage.id == wanted_key_id)
 
     def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:

@@ -228,7 +228,7 @@ class GpuInventory:
         return any(entry.is_listed and entry.misses for entry in self._entries)
 
     @property
-    def gpu_ids_on_probation(self) -> tuple[str, ...]:
+    def gpu_ids_withheld_for_flapping(self) -> tuple[str, ...]:
         """The ids of the GPUs that respond again after repeated failures, but do not get new work yet."""
         return tuple(entry.identity for entry in self._entries if not entry.is_listed and not entry.misses)
 

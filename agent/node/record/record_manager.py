@@ -193,7 +193,8 @@ class NodeRecordManager:
             "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
         )
         flapping_gpus = (
-            DetectWarning("gpus", identity, flapping_text) for identity in layers.inventory.gpu_ids_on_probation
+            DetectWarning("gpus", identity, flapping_text)
+            for identity in layers.inventory.gpu_ids_withheld_for_flapping
         )
         faulty_gpus = (
             DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault)
@@ -208,13 +209,13 @@ class NodeRecordManager:
         """Measures this machine's load and free memory. If hardware detection is disabled, reports an idle machine."""
         if not self._layers.detect.enabled:
             return to_gossip_vitals(simulated_vitals(self.record.labels), reserved_mb)
-        return to_gossip_vitals({**self._layers.gpu_vitals, **survey.sample_vitals()}, reserved_mb)
+        return to_gossip_vitals({**self._layers.gpu_free_memory_metrics, **survey.sample_vitals()}, reserved_mb)
 
     async def detect(self) -> None:
         """Detects this machine's hardware in a thread, at startup.
 
-        If the operator's hook programs are slow, the detection is repeated without them. `finish_partial_detection`
-        runs the hooks later.
+        If the operator's hook programs are slow, the detection is repeated without them.
+        `redetect_if_hooks_were_skipped` runs the hooks later.
         """
         async with self._detection_lock:
             config = self._layers.detect
@@ -233,7 +234,7 @@ class NodeRecordManager:
         if self._layers.dynamic is not old_layers.dynamic:
             await self._store_dynamic_labels()
 
-    async def finish_partial_detection(self) -> None:
+    async def redetect_if_hooks_were_skipped(self) -> None:
         """Repeats the hardware detection if startup skipped the slow hook programs, and gossips any changes."""
         if self._hooks_were_skipped:
             self._hooks_were_skipped = False
@@ -308,9 +309,9 @@ class NodeRecordManager:
     async def watch_cpus_and_memory(self) -> None:
         while True:
             await trio.sleep(RESIZE_CHECK_SECONDS)
-            await self.check_cpus_and_memory()
+            await self.refresh_cpu_count_and_memory_size()
 
-    async def check_cpus_and_memory(self) -> None:
+    async def refresh_cpu_count_and_memory_size(self) -> None:
         """Rereads the machine's CPU count and memory size, and gossips them if they have changed.
 
         Existing claims stay, even if they no longer fit on the machine.
@@ -344,7 +345,7 @@ class NodeRecordManager:
     def only_for(self) -> str:
         return self._layers.only_for
 
-    def set_only_for(self, key: str, value: CapValue) -> None:
+    def restrict_to_work_requesting_label(self, key: str, value: CapValue) -> None:
         """Reserves this node for work that asks for the label `key`, and gossips that restriction.
 
         If the node does not have that label yet, the label is added with `value`. This implements the setting

@@ -79,7 +79,7 @@ async def test_claim_moves_on_from_a_preferred_suspect_node_and_is_released_ther
 async def test_pending_release_on_a_suspect_node_does_not_delay_a_new_claim_with_that_id(open_gap):
     async with open_gap() as (lab, gap, _):
         of_desk, caller = lab["desk"]._agent.api.coordinator.node_client, Caller(0, frozenset(), Level.WRITE)
-        of_desk.releases.mark_for_release(
+        of_desk.releases.mark_unused_claims_for_release(
             [GrantKey.from_claim({"node_id": lab["a"].token[0], "claim_id": "x", "fence": 1}, caller)], caller
         )
         gap.asked.append("a")

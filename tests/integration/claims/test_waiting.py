@@ -30,8 +30,8 @@ def _only_signals(monkeypatch):
     monkeypatch.setattr(wait_group, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
         wait_group.WaitGroup,
-        "_build_summary_for_node",
-        lambda *given, own=wait_group.WaitGroup._build_summary_for_node: own(*given)._replace(lease=60.0),
+        "_summarize_waiting_requests_for_node",
+        lambda *given, own=wait_group.WaitGroup._summarize_waiting_requests_for_node: own(*given)._replace(lease=60.0),
     )
     monkeypatch.setattr(wait_queue, "REPLAN_SECONDS", 3600)
 

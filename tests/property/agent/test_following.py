@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.node_maps import node_to_map
 from shoal.agent.callers.caller import Caller, Level
-from shoal.agent.client.protocol import EventJoiner
+from shoal.agent.client.protocol import StreamEventReassembler
 from shoal.agent.client.values import Change, Node
 from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions
 from shoal.agent.embedding.replica_state import ReplicaState
@@ -113,7 +113,7 @@ class Link:
         call = self.source.api.get_call(self.call)
         request = self.source.api.validate_request(call, {**self.args, "resume": token}, CALLER)
         sender, self.receiver = trio.open_memory_channel(0)
-        self.scope, self.events = trio.CancelScope(), EventJoiner()
+        self.scope, self.events = trio.CancelScope(), StreamEventReassembler()
 
         async def run(scope):
             with scope:

@@ -8,7 +8,7 @@ import msgpack
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.api.node_maps import NodeSerializer
-from shoal.agent.client.protocol import PageJoiner
+from shoal.agent.client.protocol import ResponsePageMerger
 from shoal.agent.client.shared_nodes import build_find_result_with_shared_nodes
 from shoal.agent.client.values import Found, Node
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -65,7 +65,7 @@ def received(message):
 
 
 def shared_way(writer, records, split):
-    pages = PageJoiner(keep_compact=True)
+    pages = ResponsePageMerger(keep_compact=True)
     pages.add(received({"ok": HEAD, "compact": writer.pack_compact_rows(records[:split]), "more": True}))
     pages.add(received({"ok": {}, "compact": writer.pack_compact_rows(records[split:])}))
     return build_find_result_with_shared_nodes(pages.response)

@@ -151,7 +151,7 @@ async def test_reserve_can_be_cancelled_while_it_reads_a_slow_model_file(loop, d
         assert cancelled.wait(PATIENCE)
         raise ValueError("damaged")
 
-    monkeypatch.setattr("shoal.agent.client.models.files.figures_of", figures_of)
+    monkeypatch.setattr("shoal.agent.client.models.files.read_local_model_figures", figures_of)
     reserve = partial(use, partial(aio.Client(directory / "none").reserve, model=directory))
     assert await loop.cancel(reserve, after=partial(loop.until, reading.is_set))
     cancelled.set()

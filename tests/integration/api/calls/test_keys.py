@@ -60,7 +60,7 @@ async def test_keys_install_applies_a_pending_rotation_that_the_new_key_verifies
     member = cluster.member(2, State.ALIVE)
     sealed.connect(local_node_id=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
     sealed.handle_key_report(member)
-    await sealed.process_queued_documents()
+    await sealed.adopt_or_refuse_queued_documents()
     assert newest not in sealed.ring.keys
 
     await answer("keys_install", key=key_text(NEW), here=True)

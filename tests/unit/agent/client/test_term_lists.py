@@ -19,6 +19,6 @@ def test_requirement_list_is_converted_to_text_only_for_an_older_agent():
 def test_options_without_a_task_are_rewritten_for_an_older_agent():
     args = {"options": {"fallbacks": [CHEAP]}}
     assert protocol.may_need_rewrite_for_older_agent(args)
-    assert protocol.build_range_labels_query(args, {"version": "0.14.0"}) is None
+    assert protocol.build_query_for_labels_in_description(args, {"version": "0.14.0"}) is None
     assert protocol.adapt_arguments_to_agent(args, {"version": "0.14.0"}) == {"options": {"fallbacks": ["price<2"]}}
     assert not protocol.may_need_rewrite_for_older_agent(call_with(LARGE))

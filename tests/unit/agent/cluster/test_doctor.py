@@ -5,7 +5,7 @@ import pytest
 from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, run_checks
 from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket
 from shoal.agent.daemon.doctor_collector import find_address_conflicts, latest_refusal_per_host
-from shoal.agent.node.keys.coverage import KeyDistribution, KeyRingDistribution
+from shoal.agent.node.keys.coverage import ClusterKeyStatus, KeyInstallationStatus
 from shoal.capabilities.survey import CpuSets, DetectWarning
 from shoal.gossip import Note
 from shoal.placement import NodeRecord, NodeState, View
@@ -31,8 +31,8 @@ WELL = DoctorFacts(
 
 
 def ring(have=4, target="", used="11111111"):
-    key = KeyDistribution(id=used, in_use=True, have=have, using=have, lacking=(), gone_lacking=())
-    return KeyRingDistribution(in_use=used, target=target, members=4, gone=(), stored=True, keys=(key,))
+    key = KeyInstallationStatus(id=used, in_use=True, have=have, using=have, lacking=(), gone_lacking=())
+    return ClusterKeyStatus(in_use=used, target=target, members=4, gone=(), stored=True, keys=(key,))
 
 
 def wrong(**changes):

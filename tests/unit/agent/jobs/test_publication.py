@@ -13,11 +13,11 @@ def test_first_worker_registration_is_kept_until_the_agent_confirms_a_later_regi
     listing = publication.WorkerPublications(Mock(keep_renewing=made.append), {"labels": {}}, lambda: None)
     listing.publish_state("h:1", {}, is_ready=False)
     if is_answered:
-        made[0].apply_answer({})
+        made[0].update_from_response({})
 
     listing.publish_state("h:1", {"served": True}, is_ready=True)
     assert [each.is_finished for each in made] == [False, False, False]
 
-    made[1].apply_answer({})
+    made[1].update_from_response({})
     listing.publish_state("h:1", {"served": True}, is_ready=True)
     assert [each.is_finished for each in made] == [True, False, False]

@@ -39,10 +39,10 @@ class BlockingKeys(KeyManager):
     remove = _make_blocking_method(KeyManager.plan_remove_key)
     _adopt_keys_of_member = _make_blocking_method(KeyManager.plan_document_adoption)
 
-    def _queue_document(self, document, member, epochs):
+    def _queue_received_key_document(self, document, member, epochs):
         """Immediately processes a list of encryption keys that another node has gossiped.
 
         The base class would leave the list for a background task.
         """
-        super()._queue_document(document, member, epochs)
+        super()._queue_received_key_document(document, member, epochs)
         self._adopt_keys_of_member(member.node_id)

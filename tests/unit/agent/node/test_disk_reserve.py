@@ -1,12 +1,12 @@
 import pytest
-from shoal.agent.node.disk_reserve import DiskReserve
+from shoal.agent.node.disk_reserve import LowDiskSpaceTracker
 from shoal.agent.node.disks import DiskSpace
 from shoal.agent.node.sections import sanitize_reason
 
 
 def named_after(*measurements):
     """Returns the path that the reason names after each measurement, with a reserve of 1000 MiB."""
-    reserve, named = DiskReserve(1000), []
+    reserve, named = LowDiskSpaceTracker(1000), []
     for free_mb in measurements:
         reserve.update_from_measurements({path: DiskSpace(free_mb=mb) for path, mb in free_mb.items()})
         named.append(reserve.cordon_reason.partition(" ")[0])
@@ -28,13 +28,13 @@ def test_cordon_reason_names_the_same_path_while_that_disk_stays_full():
 
 @pytest.mark.parametrize("folder", ["/long" * 500, "/two\nlines", "/\udcff", "/Büro"])
 def test_disk_full_reason_survives_sanitizing_for_long_or_unusual_paths(folder):
-    reserve = DiskReserve(1 << 40)
+    reserve = LowDiskSpaceTracker(1 << 40)
     reserve.update_from_measurements({f"{folder}/scratch": DiskSpace(free_mb=0)})
     assert "/scratch is too full" in sanitize_reason(reserve.cordon_reason)
 
 
 def reasons_after(inodes, *free_inodes, reserve_mb=1000):
-    reserve, reasons = DiskReserve(reserve_mb), []
+    reserve, reasons = LowDiskSpaceTracker(reserve_mb), []
     for free in free_inodes:
         reserve.update_from_measurements({"/a": DiskSpace(free_mb=5000, inodes=inodes, free_inodes=free)})
         reasons.append(reserve.cordon_reason.partition(";")[0])
@@ -52,7 +52,7 @@ def test_running_out_of_inodes_does_not_cordon_the_node_without_a_disk_reserve()
 
 
 def test_a_disk_that_lacks_space_and_inodes_must_regain_both():
-    reserve = DiskReserve(1000)
+    reserve = LowDiskSpaceTracker(1000)
     reserve.update_from_measurements({"/a": DiskSpace(free_mb=0, inodes=10**6, free_inodes=0)})
     assert "too full" in reserve.cordon_reason
     reserve.update_from_measurements({"/a": DiskSpace(free_mb=5000, inodes=10**6, free_inodes=0)})

@@ -7,7 +7,7 @@ import trio
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import engines as engines_module
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.engines import CHECK_SECONDS, engines_from_sample, watch_engines
+from shoal.agent.node.engines import CHECK_SECONDS, detected_engines_to_gossip_form, watch_engines
 from shoal.agent.node.hardware import detect_hardware
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
 from shoal.capabilities.engines.state import StoredModel
@@ -24,7 +24,7 @@ QWEN = ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_a
 
 
 def test_detected_inference_engines_and_models_are_converted_for_publishing():
-    assert engines_from_sample(
+    assert detected_engines_to_gossip_form(
         found(QWEN, ollama_running=True, llama_server_running=False, llama_server_port=8080)
     ) == Engines(
         ollama_running=True,
@@ -32,11 +32,13 @@ def test_detected_inference_engines_and_models_are_converted_for_publishing():
         llama_server_port=8080,
         models=(ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_at=1_700_000_300),),
     )
-    assert engines_from_sample(found(ollama_running=1, llama_server_port="x")) == Engines()
+    assert detected_engines_to_gossip_form(found(ollama_running=1, llama_server_port="x")) == Engines()
 
 
 def test_engines_payload_round_trips_through_encoding():
-    whole = engines_from_sample(found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True))
+    whole = detected_engines_to_gossip_form(
+        found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True)
+    )
     assert EnginesPayload.decode(EnginesPayload(whole).encode()).engines == whole
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
 

@@ -5,8 +5,8 @@ from shoal.agent.node.gpu_owner.machine_share import (
     AgentOnMachine,
     agents_sharing_capacity,
     find_system_agent_to_follow,
-    governing_system_agents,
-    sum_neighbour_grants,
+    sum_resources_claimed_via_other_agents,
+    system_agents_to_obey,
 )
 from shoal.agent.node.gpu_owner.neighbours import NeighbourAgent
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, decode_node_record_fields
@@ -30,7 +30,7 @@ def resident(name, *, granted=0, stated=None, cgroups="host", state=NodeState.AL
 
 
 def subtracted(me, *others):
-    return dict(sum_neighbour_grants(me, agents_sharing_capacity(me, others)).granted)
+    return dict(sum_resources_claimed_via_other_agents(me, agents_sharing_capacity(me, others)).granted)
 
 
 def test_embedded_and_system_agents_subtract_each_others_grants_but_two_system_agents_do_not():
@@ -67,7 +67,7 @@ def test_cgroup_limited_agent_subtracts_outside_grants_only_once_the_rest_of_the
 
 def test_embedded_agent_follows_the_only_system_agent_of_its_host_even_when_that_is_stopped():
     def follows(me, *others):
-        node = find_system_agent_to_follow(me, governing_system_agents(me, others))
+        node = find_system_agent_to_follow(me, system_agents_to_obey(me, others))
         return node and node.node_id
 
     me, stopped, running = resident("me"), resident("service-old", state=NodeState.LEFT), resident("service")

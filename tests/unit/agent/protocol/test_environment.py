@@ -1,7 +1,7 @@
 import pickle
 
 import pytest
-from shoal.agent.client.claim import Claim, mark_claim_received
+from shoal.agent.client.claim import Claim, set_received_claim_attributes
 from shoal.agent.node.gpus import GpuDevice, gpu_visibility_env_vars
 from shoal.agent.protocol.environment import ALLOWED_CLAIM_VARIABLES, build_claim_environment
 from shoal.capabilities import DeviceGroup
@@ -42,11 +42,13 @@ def test_omp_num_threads_is_kept_if_set_by_the_user_but_replaced_if_set_by_an_ou
 
 @pytest.mark.filterwarnings("error")
 def test_using_the_environment_of_a_remote_claim_warns_with_its_node_name():
-    claim = mark_claim_received(Claim(CLAIM, name="there", node_id="2", holder="1"))
+    claim = set_received_claim_attributes(Claim(CLAIM, name="there", node_id="2", holder="1"))
     with pytest.warns(RuntimeWarning, match="the claim is on there"):
         claim.environ()
     assert claim.environ({})["SHOAL_GPU_UUIDS"] == "GPU-a,GPU-b"
-    assert pickle.loads(pickle.dumps(claim)).environ() == mark_claim_received(Claim(claim, holder="2")).environ()
+    assert (
+        pickle.loads(pickle.dumps(claim)).environ() == set_received_claim_attributes(Claim(claim, holder="2")).environ()
+    )
 
 
 def test_apptainer_gets_the_claimed_gpus_in_place_of_an_earlier_choice():

@@ -5,7 +5,7 @@ from shoal.agent.node.claims.fairness import ClusterShare
 from shoal.agent.node.claims.queue_messages import TicketStatus
 from shoal.agent.reserving.node_ticket import RenewIntervals
 from shoal.agent.reserving.wait_group import AcquireClaims, RenewTicket, WaitGroup
-from shoal.agent.reserving.waiters import Waiter
+from shoal.agent.reserving.waiters import QueuedClaimRequest
 from shoal.placement import Demand, NodeRecord, Spread
 from shoal.placement.claim_planning import WaitCandidate
 from shoal.placement.groups.copies_on_node import CopiesOnNode, GroupingLabelValues
@@ -29,7 +29,7 @@ def step(group, now):
 def queued(max_skew=1):
     group = WaitGroup(GroupShape(2, spread=Spread(label="rack", max_skew=max_skew)))
     for name in ("first", "second"):
-        group.waiters.add(Waiter(name, 0.0))
+        group.waiters.add(QueuedClaimRequest(name, 0.0))
     group.set_candidates([full_rack("a"), full_rack("b")], 0.0)
     assert granted(group, 0.0, free="") == ""
     return group
@@ -73,7 +73,7 @@ class SlowRacks:
 
     def __init__(self, shape, preferred=""):
         self.group, self.renewals, self.claimed = WaitGroup(shape), {}, ""
-        self.group.waiters.add(Waiter("first", 0.0))
+        self.group.waiters.add(QueuedClaimRequest("first", 0.0))
         self.group.set_candidates([full_rack(name, preference=preferred.count(name)) for name in "ab"], 0.0)
         self.step(0.0)
         self.answer("a", 1, 0.0)
@@ -154,7 +154,7 @@ def test_group_waits_for_a_better_layout_again_after_losing_its_free_capacity():
 @pytest.mark.parametrize("shape", [ON_MANY_NODES, GroupShape(2, spread=Spread(label="rack"))])
 def test_group_does_not_wait_for_a_better_layout_when_a_deadline_is_near(shape):
     racks = SlowRacks(shape)
-    racks.group.waiters.add(Waiter("impatient", 1.0, deadline=10.15))
+    racks.group.waiters.add(QueuedClaimRequest("impatient", 1.0, deadline=10.15))
     racks.step(10.0)
     racks.answer("b", 2, 10.0)
     assert racks.claimed == "bb"

@@ -29,7 +29,7 @@ class Card:
         used = unlisted + sum(each.memory_mb or 0 for each in processes)
         group = DeviceGroup(kind="gpu", vram_mb=80_000)
         for claim in (*claims, *elsewhere):
-            self.owners.record_holder_pid(claim, 100 * claim.fence)
+            self.owners.record_claiming_process(claim, 100 * claim.fence)
         device = GpuDevice(0, group, used_mb=used, condition=Condition(processes=processes))
         self.foreign_mb = self.owners.attribute_gpu_use(
             device, claims, self.foreign_mb, [*claims, *elsewhere]
@@ -106,7 +106,7 @@ def test_job_is_not_charged_for_graphics_or_for_a_gpu_that_its_user_claimed_manu
 def test_under_wsl_desktop_gpu_memory_is_remembered_while_a_claimed_process_runs(is_own, desktop_mb):
     """Otherwise the GPU would look busy even after an eviction."""
     owners, claims = GpuMemoryAttribution(), [A] if is_own else []
-    owners.record_holder_pid(A, 100)
+    owners.record_claiming_process(A, 100)
     condition = Condition(processes=(process(1, None, below=A),), has_display=True)
     device = GpuDevice(0, DeviceGroup(kind="gpu", vram_mb=80_000), used_mb=7700, condition=condition)
     owners.attribute_gpu_use(attrs.evolve(device, used_mb=1700, condition=Condition(has_display=True)), [], 0)

@@ -230,10 +230,10 @@ async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatc
 async def test_interval_between_ledger_snapshots_grows_with_the_number_of_claims(start, state, monkeypatch):
     monkeypatch.setattr(store, "_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM", 100)
     await grant(claims := start(), *"ab")
-    await claims._store.rewrite_if_due()
+    await claims._store.write_snapshot_if_due()
     assert in_file(state) == "a"
     monkeypatch.setattr(store, "_SNAPSHOT_PAUSE_SECONDS_PER_CLAIM", 0)
-    await claims._store.rewrite_if_due()
+    await claims._store.write_snapshot_if_due()
     assert in_file(state) == "ab"
 
 

@@ -14,7 +14,7 @@ from shoal.agent.node.keys.authority import (
     epoch_distance,
     judge_key_document,
     next_epoch,
-    with_authentication_code,
+    sign_document_with_key,
 )
 from shoal.agent.node.keys.document import EPOCH_LIMIT, KeyDocument, KeyReport
 from shoal.agent.node.keys.key_manager import KeyManager
@@ -35,7 +35,7 @@ def document(epoch=1, ids=(OLD,), carried=(), removed=(), *, key=OLD):
         carried=carried,
         removed=tuple(map(key_id, removed)),
     )
-    return made if key is None else with_authentication_code(made, key)
+    return made if key is None else sign_document_with_key(made, key)
 
 
 def held(epoch=1, **changes):
@@ -356,7 +356,9 @@ def test_newly_refused_key_document_wakes_the_periodic_recheck(cluster):
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))
     one.refused_documents.clear()
     sender = cluster.member(9, State.ALIVE)
-    KeyManager._queue_document(one, one.reports.handle_key_report(sender), sender, [])  # queues it, without a verdict
+    KeyManager._queue_received_key_document(
+        one, one.reports.handle_key_report(sender), sender, []
+    )  # queues it, without a verdict
     one._carrier_check_requested = trio.Event()  # as `run` does
     one.changes.execute_blocking(lambda: one.plan_document_adoption(sender.node_id))
     assert one.refused_documents

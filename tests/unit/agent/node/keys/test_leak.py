@@ -1,7 +1,7 @@
 """An attacker with the leaked key talks to single nodes, while the operator follows docs/behaviour/security.md."""
 
 import pytest
-from shoal.agent.node.keys.authority import with_authentication_code
+from shoal.agent.node.keys.authority import sign_document_with_key
 from shoal.agent.node.keys.document import KeyDocument, KeyReport
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import section_digest
@@ -24,7 +24,7 @@ def forge(cluster):
 
     def send(node, epoch, keys, *, key=OLD, **fields):
         carried = tuple(other for other in keys if other in {EVIL, WORSE})
-        made = with_authentication_code(
+        made = sign_document_with_key(
             KeyDocument(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key
         )
         payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()

@@ -85,7 +85,7 @@ def test_gpu_that_fails_repeatedly_is_offered_again_only_after_probation():
     well, lost = look(A), look(faults=[(0, Fault.LOST)])
     assert numbers(after(well, lost, well)) == {"GPU-a": 0}
     inventory = after(well, lost, well, lost, well, pause=1)
-    assert (numbers(inventory), inventory.gpu_ids_on_probation) == ({}, ("GPU-a",))
+    assert (numbers(inventory), inventory.gpu_ids_withheld_for_flapping) == ({}, ("GPU-a",))
     assert numbers(inventory.with_scan_result(well, 5, skip_probation=True)) == {"GPU-a": 0}
     assert (
         numbers(

@@ -339,10 +339,10 @@ async def test_startup_does_not_wait_for_slow_probe_programs_and_publishes_their
     await own_record.detect()
     assert trio.current_time() - begun <= 2
     assert own_record.record.labels == DETECTED
-    await own_record.finish_partial_detection()
+    await own_record.redetect_if_hooks_were_skipped()
     (payload,) = published
     assert RecordPayload.decode(payload).capabilities.labels["hooked"] is True
-    await own_record.finish_partial_detection()
+    await own_record.redetect_if_hooks_were_skipped()
     assert len(published) == 1
 
 
@@ -391,5 +391,5 @@ async def test_slow_detection_is_not_repeated_without_a_probes_directory(monkeyp
     monkeypatch.setattr("shoal.agent.node.record.record_manager.detect_hardware", slow)
     own_record = BlockingRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
     await own_record.detect()
-    await own_record.finish_partial_detection()
+    await own_record.redetect_if_hooks_were_skipped()
     assert len(runs) == 1

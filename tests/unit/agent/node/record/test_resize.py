@@ -50,7 +50,7 @@ class Guest(SystemReader):
     async def change(self, files):
         """Returns the sizes that are published because of these files."""
         self.files, self.published = self.files | files, []
-        await self.own.check_cpus_and_memory()
+        await self.own.refresh_cpu_count_and_memory_size()
         return self.published
 
 
