@@ -12,7 +12,7 @@ from ..client.client import Client
 from ..client.methods.holding import RETRY_SECONDS
 from ..config.config import Config, config_or_default
 from ..errors import DeadlinePassed, UsageError
-from .child_start import start_child
+from .child_start import start_agent_in_child_process
 
 
 class ChildAgent(Client):
@@ -63,7 +63,7 @@ class AgentProcess:
         config = config_or_default(self._config)
         self._pid = os.getpid()
         with contextlib.ExitStack() as undo:
-            client = undo.enter_context(ChildAgent(start_child(config, undo)))
+            client = undo.enter_context(ChildAgent(start_agent_in_child_process(config, undo)))
             self._undo = undo.pop_all()
         atexit.register(self.stop)
         return client

@@ -11,7 +11,7 @@ _AsyncValue = TypeVar("_AsyncValue")
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-class EitherBlock(Generic[_Value, _AsyncValue]):
+class SyncOrAsyncContextManager(Generic[_Value, _AsyncValue]):
     """Combines two context managers: `with` enters the blocking one, and `async with` enters the async one."""
 
     def __init__(
@@ -32,7 +32,7 @@ class EitherBlock(Generic[_Value, _AsyncValue]):
         await self._awaited.__aexit__(*exception)
 
 
-class PublishedBlock(EitherBlock[dict[str, Any], dict[str, Any]]):
+class PublishedServiceContextManager(SyncOrAsyncContextManager[dict[str, Any], dict[str, Any]]):
     """The context manager that the method `published` returns, for use in `with` or `async with`.
 
     It can also decorate a function that is not async.

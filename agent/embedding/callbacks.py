@@ -32,7 +32,7 @@ class ChangeCallbackDispatcher:
         self._delayed_deliveries: list[Callable[[], None]] = []
         """One function for each delayed callback. Calling the function delivers that callback's pending changes."""
 
-    def begin_write(self, write_id: object) -> None:
+    def delay_callbacks_during_write(self, write_id: object) -> None:
         """Notes that a disk write has begun, so that the program's callbacks are delayed until the write ends.
 
         If an earlier write is already delaying a callback, the new write is ignored. A series of overlapping writes
@@ -41,7 +41,7 @@ class ChangeCallbackDispatcher:
         if not self._delayed_deliveries:
             self._running_writes.add(write_id)
 
-    def end_write(self, write_id: object) -> None:
+    def resume_callbacks_after_write(self, write_id: object) -> None:
         """Unregisters a disk write, and runs the delayed callbacks if no other write is registered.
 
         The callbacks run immediately, so that a new write cannot start before them.
@@ -66,7 +66,8 @@ class ChangeCallbackDispatcher:
             while True:
                 event = await subscription.next_change()
                 if self._running_writes:
-                    # Delay the callback during the disk write. `end_write` delivers the changes when the write ends.
+                    # Delay the callback during the disk write. `resume_callbacks_after_write` delivers the changes when
+                    # the write ends.
                     caught_up = trio.Event()
                     self._delayed_deliveries.append(functools.partial(deliver_pending_changes, event, caught_up))
                     await caught_up.wait()

@@ -72,7 +72,7 @@ class PolledChanges:
     If the reader falls behind, the missed changes are replaced by one `resync` change that lists all nodes.
     """
 
-    def __init__(self, queue: PolledQueue, change_of: _ChangeConverter, close: Callable[[], None]) -> None:
+    def __init__(self, queue: ThreadSafeNodeEventQueue, change_of: _ChangeConverter, close: Callable[[], None]) -> None:
         self._queue = queue
         self._change_of = change_of
         self._close = close
@@ -99,7 +99,7 @@ class PolledChanges:
         return None if event is None else self._change_of(event)
 
 
-class PolledQueue(Subscription):
+class ThreadSafeNodeEventQueue(Subscription):
     """A thread-safe queue of node events. The agent's event loop fills it, and any thread can read it."""
 
     def __init__(self, source: Subscriptions, *, vitals: bool, must_run: Callable[[], None]) -> None:
@@ -120,7 +120,7 @@ class PolledQueue(Subscription):
             super().enqueue_if_wanted(event)
             self._changed.notify_all()
 
-    def stop_waiting(self) -> None:
+    def wake_readers_and_stop_blocking(self) -> None:
         """Wakes all threads that wait in `poll`, and makes later polls return without waiting."""
         with self._changed:
             self._ended = True

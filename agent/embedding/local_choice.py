@@ -35,7 +35,7 @@ class LocalAgent(NamedTuple):
     status: Mapping[str, Any]
     cluster_mismatch: str
 
-    def is_in_cluster(self, config: Config) -> bool:
+    def is_in_configured_cluster(self, config: Config) -> bool:
         """Returns True if a new agent started with `config` would be in the same cluster as this running agent."""
         gossip, status = config.gossip, self.status
         settings_match = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
@@ -55,7 +55,9 @@ class LocalAgent(NamedTuple):
         if not gossip.seeds:
             # The program has configured no seeds, so try to join through the running agent. That requires the same
             # cluster, and a gossip address that the program has set explicitly.
-            can_use_as_seed = status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins
+            can_use_as_seed = (
+                status["addr"] and self.is_in_configured_cluster(config) and "gossip.bind" in config.origins
+            )
             if not can_use_as_seed:
                 return None
             gossip = attrs.evolve(gossip, seeds=(parse_seed_address(status["addr"]),))

@@ -36,7 +36,7 @@ _FACTS_ATTRIBUTES = (
 )
 
 
-def with_old_attributes(node_class: _Class) -> _Class:
+def add_legacy_node_attributes(node_class: _Class) -> _Class:
     """A class decorator that adds a property for each node attribute that shoal's first release offered.
 
     The class must keep its `NodeRecord` in `_source`. Properties are used because a `__getattr__` would slow down every

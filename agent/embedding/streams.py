@@ -38,7 +38,7 @@ def is_in_trio() -> bool:
     return True
 
 
-class SystemTask:
+class CancellableSystemTask:
     """A cancellable trio task that runs outside the program's nurseries.
 
     `work` must not raise, because an exception in a system task stops the event loop.
@@ -75,7 +75,7 @@ def _choose_response_buffer_size(call: str) -> float:
     return math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
 
 
-class TaskStream:
+class InProcessApiStream:
     """A streaming API call whose handler runs as a task in the embedded agent's event loop.
 
     `interrupt_on_stop` returns a context manager that raises AgentClosed when the agent stops.
@@ -118,7 +118,7 @@ class TaskStream:
                         error, "the agent failed to handle this call; its log has the details"
                     )
 
-        self._task = SystemTask(run_handler)
+        self._task = CancellableSystemTask(run_handler)
 
     async def receive(self, timeout: float | None) -> Answer | None:
         """Returns the next response, or None at the end of the stream. Raises Unreachable after `timeout` seconds."""
@@ -139,13 +139,13 @@ class TaskStream:
         await self._task.join(STREAM_END_TIMEOUT_SECONDS)
 
 
-class ThreadStream:
+class BlockingStreamAdapter:
     """A blocking wrapper through which other threads read a stream that runs in the agent's event loop.
 
     `run` calls an async function in that event loop, and blocks until the function returns.
     """
 
-    def __init__(self, stream: TaskStream, loop: trio.lowlevel.TrioToken, run: Callable[..., Any]) -> None:
+    def __init__(self, stream: InProcessApiStream, loop: trio.lowlevel.TrioToken, run: Callable[..., Any]) -> None:
         self._stream, self._loop, self._run = stream, loop, run
 
     def receive(self, timeout: float | None) -> Answer | None:

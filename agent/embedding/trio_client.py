@@ -31,8 +31,8 @@ from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.holding import RETRY_SECONDS
 from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
 from ..client.values import Change
-from .blocks import EitherBlock, PublishedBlock
-from .streams import SystemTask, is_in_trio
+from .blocks import PublishedServiceContextManager, SyncOrAsyncContextManager
+from .streams import CancellableSystemTask, is_in_trio
 
 if TYPE_CHECKING:
     from ..client.claim import AsyncClaim, Claim
@@ -104,8 +104,8 @@ class _AsyncClientAdapter(AsyncSocketCalls):
     def _new_event(self) -> trio.Event:
         return trio.Event()
 
-    def _start_background(self, work: Callable[[], Awaitable[None]]) -> SystemTask:
-        return SystemTask(work)
+    def _start_background(self, work: Callable[[], Awaitable[None]]) -> CancellableSystemTask:
+        return CancellableSystemTask(work)
 
 
 class SyncOrAsyncChangeIterator(Iterator[Change], AsyncIterator[Change]):
@@ -136,11 +136,11 @@ class SocketChangeQueue:
     def __init__(self, client: Client, **selection: Any) -> None:
         self._client, self._selection = client, selection
         self._sender, self._changes = trio.open_memory_channel[Change | Exception](1)
-        self._reader: SystemTask
+        self._reader: CancellableSystemTask
 
     def __enter__(self) -> Self:
         token = next(self._client.watch(labels=False)).token
-        self._reader = SystemTask(functools.partial(self._forward_changes_to_queue, token))
+        self._reader = CancellableSystemTask(functools.partial(self._forward_changes_to_queue, token))
         return self
 
     def __exit__(self, *_exception: object) -> None:
@@ -248,21 +248,21 @@ class TrioClient(Client):
     wait: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.wait)
     join: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.join)
 
-    def reserve(self, **wanted: Unpack[ReserveKeywords]) -> EitherBlock[Claim, AsyncClaim]:
-        return EitherBlock(super().reserve(**wanted), _AsyncClientAdapter(self).reserve(**wanted))
+    def reserve(self, **wanted: Unpack[ReserveKeywords]) -> SyncOrAsyncContextManager[Claim, AsyncClaim]:
+        return SyncOrAsyncContextManager(super().reserve(**wanted), _AsyncClientAdapter(self).reserve(**wanted))
 
     def reserve_group(
         self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
-    ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
+    ) -> SyncOrAsyncContextManager[list[Claim], list[AsyncClaim]]:
         keywords: dict[str, Any] = {"strategy": strategy, **wanted}
-        return EitherBlock(
+        return SyncOrAsyncContextManager(
             super().reserve_group(copies, **keywords), _AsyncClientAdapter(self).reserve_group(copies, **keywords)
         )
 
     def keep(
         self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None
-    ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
-        return EitherBlock(
+    ) -> SyncOrAsyncContextManager[list[Claim], list[AsyncClaim]]:
+        return SyncOrAsyncContextManager(
             super().keep(claims, handover=handover), _AsyncClientAdapter(self).keep(claims, handover=handover)
         )
 
@@ -274,24 +274,32 @@ class TrioClient(Client):
         *,
         handover: str | None = None,
         labels: Mapping[str, Label] | None = None,
-    ) -> EitherBlock[PublishedActor, AsyncPublishedActor]:
+    ) -> SyncOrAsyncContextManager[PublishedActor, AsyncPublishedActor]:
         keywords: dict[str, Any] = {"handle": handle, "claim": claim, "handover": handover, "labels": labels}
-        return EitherBlock(super().actor(name, **keywords), _AsyncClientAdapter(self).actor(name, **keywords))
+        return SyncOrAsyncContextManager(
+            super().actor(name, **keywords), _AsyncClientAdapter(self).actor(name, **keywords)
+        )
 
     def hold(
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]
-    ) -> EitherBlock[Claim, AsyncClaim]:
+    ) -> SyncOrAsyncContextManager[Claim, AsyncClaim]:
         keywords: dict[str, Any] = {"node": node, **wanted}
-        return EitherBlock(super().hold(claim_id, **keywords), _AsyncClientAdapter(self).hold(claim_id, **keywords))
+        return SyncOrAsyncContextManager(
+            super().hold(claim_id, **keywords), _AsyncClientAdapter(self).hold(claim_id, **keywords)
+        )
 
-    def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> PublishedBlock:
+    def published(
+        self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
+    ) -> PublishedServiceContextManager:
         """Announces a running service to the cluster during a `with` or `async with` block, so that others can find it.
 
         `runtime` is the service's name, `instance` identifies this copy of it, and `handle` is the address at which
         callers reach it. See `Client.published` for the other arguments.
         """
         names = runtime, instance, handle
-        return PublishedBlock(super().published(*names, **more), _AsyncClientAdapter(self).published(*names, **more))
+        return PublishedServiceContextManager(
+            super().published(*names, **more), _AsyncClientAdapter(self).published(*names, **more)
+        )
 
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ...capabilities.support.phrases import format_duration
@@ -112,7 +112,7 @@ def _has_usable_start_prediction(ticket: NodeWaitQueueEntry) -> bool:
 
 
 def _estimate_start_on_all_reserved_nodes(
-    estimates_by_node: dict[str, StartEstimate], layout: Layout
+    estimates_by_node: Mapping[str, StartEstimate], layout: Layout
 ) -> StartEstimate | None:
     """Returns the estimate for a request that needs every node in `layout`, or None if a node has no estimate."""
     estimates = [estimates_by_node[node_id] for node_id in layout if node_id in estimates_by_node]

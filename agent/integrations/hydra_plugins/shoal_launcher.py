@@ -32,7 +32,7 @@ class ShoalLauncher(Launcher):
         try:
             module = import_module("hydra_plugins.hydra_submitit_launcher.submitit_launcher")
         except ModuleNotFoundError as error:
-            make_missing_library_error = import_module("shoal.agent.integrations.extras").missing_library
+            make_missing_library_error = import_module("shoal.agent.integrations.extras").make_missing_library_error
             raise make_missing_library_error("hydra/launcher=shoal", "hydra-submitit-launcher") from error
         self._launcher = module.BaseSubmititLauncher(**parameters)
         self._launcher._EXECUTOR = "shoal"  # noqa: SLF001 - Hydra's own subclasses choose their executor this way

@@ -136,7 +136,7 @@ class JobClient(CheckedClient):
     last_wait_status: Mapping[str, Any] | None = None
     """The agent's latest progress report on a waiting request, with all its fields. Any other response clears it."""
 
-    def _log_value_warnings(self, answer: Mapping[str, Any]) -> None:
+    def _log_value_warnings(self, response: Mapping[str, Any]) -> None:
         """Overrides the base class to log no warnings. The code that starts a job shows them to the user itself."""
 
     def _next(self, stream: ResponseStream, timeout: float | None) -> dict[str, Any]:

@@ -50,7 +50,7 @@ async def test_open_local_agent_starts_a_separate_agent_if_another_program_runs_
         replacement = LocalAgent.config_for_separate_agent
         monkeypatch.setattr(
             LocalAgent,
-            "replacement",
+            "config_for_separate_agent",
             lambda self, config: replacement(self._replace(status={**self.status, "program_pid": 1}), config),
         )
         for attaches in (config(), config(bind="127.0.0.1:0"), config(key="key", bind=address, seeds=[address])):
@@ -74,7 +74,7 @@ async def test_second_program_with_the_same_node_name_runs_its_workers_on_the_fi
         replacement = LocalAgent.config_for_separate_agent
         monkeypatch.setattr(
             LocalAgent,
-            "replacement",
+            "config_for_separate_agent",
             lambda self, config: replacement(self._replace(status={**self.status, "program_pid": 1}), config),
         )
         async with open_local_agent(settings) as agent:
