@@ -21,7 +21,7 @@ _WRONG_NAMES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
 
-def review_labels_argument(labels: object) -> tuple[str, ...]:
+def warn_if_labels_argument_is_filter(labels: object) -> tuple[str, ...]:
     """Returns a warning if the client has mistaken the argument `labels` for a node filter, as in `rack=b`.
 
     That argument only lists the label keys to show. The first such mistake is also written to the agent's log.

@@ -19,7 +19,7 @@ import sys
 
 import attrs
 
-from .claim_watch import ClaimWatch
+from .claim_watch import PendingClaimRequestTracker
 
 # The number of this socket option comes from Linux's asm-generic/socket.h. Python's socket module does not define it.
 _SO_PEERGROUPS = 59
@@ -69,7 +69,7 @@ class Caller:
 
     The agent sets this flag when another node could grant the claim instead.
     """
-    watch: ClaimWatch | None = None
+    watch: PendingClaimRequestTracker | None = None
     """While the agent asks nodes for a claim on this caller's behalf, records which node it is waiting for.
 
     A watchdog uses this to give up on a slow node. None if no watchdog is monitoring the request.

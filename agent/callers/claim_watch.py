@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @attrs.define(eq=False)
-class ClaimWatch:
+class PendingClaimRequestTracker:
     """Records which node the agent is waiting for, while the agent asks one node after another for a claim.
 
     If that node is too slow, a watchdog cancels `scope` to abort the search.

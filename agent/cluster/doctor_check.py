@@ -19,12 +19,14 @@ OK, WARNING, PROBLEM = "ok", "warning", "problem"
 MAX_NAMES_SHOWN = 8
 
 # A check yields one tuple for each finding: the severity level, a description, and advice for the operator.
-Problems = Iterator[tuple[str, str, str]]
-OkText = Callable[[DoctorFacts], str]
-_ProblemFinder = Callable[[DoctorFacts], Problems]
+DiagnosticFindings = Iterator[tuple[str, str, str]]
+SuccessMessageFormatter = Callable[[DoctorFacts], str]
+_ProblemFinder = Callable[[DoctorFacts], DiagnosticFindings]
 
 
-def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple[str, OkText | None, _ProblemFinder]]:
+def check(
+    name: str, ok_text: SuccessMessageFormatter | None
+) -> Callable[[_ProblemFinder], tuple[str, SuccessMessageFormatter | None, _ProblemFinder]]:
     """Returns a decorator that turns a generator of findings into a named check of `shoal doctor`.
 
     If the generator yields nothing, `ok_text` is called to produce the success message. If there is no finding and

@@ -149,7 +149,7 @@ class Subscription:
     def __exit__(self, *_exception: object) -> None:
         self._source.discard(self)
 
-    def begin_watch(self, resume_token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
+    def start_or_resume_watch(self, resume_token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
         """Starts receiving events, in a way that lets the client resume after a lost connection.
 
         Returns the kind of the first message to send to the client:
@@ -336,7 +336,7 @@ class LoadBandTracker:
     def __init__(self) -> None:
         self._band_floor_by_node: dict[str, int] = {}
 
-    def update_band(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
+    def record_load_and_get_new_band(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
         """Records a node's CPU load, and returns the name of its new load band: "light", "busy" or "full".
 
         `load1_centi` is 100 times the one-minute load average, and `usable_milli` is 1000 times the number of usable

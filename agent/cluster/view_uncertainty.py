@@ -50,7 +50,7 @@ def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertain
     return ViewUncertainty.UNJOINED
 
 
-def warnings_if_empty_before_join(seconds_without_join: float | None, rows: Sized) -> list[str]:
+def warn_if_result_empty_and_not_joined(seconds_without_join: float | None, rows: Sized) -> list[str]:
     """Returns a warning that an empty query result (`rows`) may be due to the agent not having joined its cluster.
 
     Returns [] if the result is not empty, or if the agent is not waiting to join (`seconds_without_join` is None).

@@ -21,7 +21,7 @@ from ...capabilities.support.phrases import join_truncated
 from ...placement.claim_planning import with_nodes_avoided
 from ...placement.index.view import View
 from ...placement.rules.select import Decision
-from ..callers.claim_watch import ClaimWatch
+from ..callers.claim_watch import PendingClaimRequestTracker
 from ..errors import ShoalError
 from .node_client import NodeClient, is_alive, retry_until_answered
 from .request import MAX_SILENT_NODES_SHOWN, ReserveOutcome, ReserveRequest
@@ -52,7 +52,7 @@ class _WatchedSearch:
 
     request: ReserveRequest
     abandoned_node_ids: set[str]
-    watch: ClaimWatch
+    watch: PendingClaimRequestTracker
 
 
 class StalledSearchWatchdog:
@@ -95,7 +95,7 @@ class StalledSearchWatchdog:
             if self._request_count > 1:
                 # A delay would hold up other requests, so also avoid the nodes that were slow for earlier searches.
                 ids_to_avoid = abandoned_ids | self._avoided_node_ids
-            watch = ClaimWatch(trio.CancelScope(deadline=deadline))
+            watch = PendingClaimRequestTracker(trio.CancelScope(deadline=deadline))
             watched_request = attrs.evolve(
                 request,
                 caller=attrs.evolve(request.caller, watch=watch),

@@ -42,7 +42,7 @@ class ActivatedListener(BaseListener):
         """True if the socket file was deleted or replaced, so that its path no longer leads to this socket."""
         return self.sock.fileno() >= 0 and read_device_and_inode(self.path) != self._file
 
-    def retry_group_lookup(self) -> bool:
+    def retry_missing_unix_group_lookup(self) -> bool:
         """Checks whether the Unix group that is configured for API access, and was missing earlier, exists now.
 
         If the group exists and owns the socket file, its members get access from now on, and the result is True.

@@ -75,7 +75,7 @@ def test_load_metric_events_are_queued_once_per_node_behind_other_events():
 
 def watch(subscriptions, token="", vitals=None):
     subscription = subscriptions.subscribe(vitals=vitals is not None)
-    assert subscription.begin_watch(token, vitals or ()) == ("resumed" if token else "snapshot")
+    assert subscription.start_or_resume_watch(token, vitals or ()) == ("resumed" if token else "snapshot")
     return subscription
 
 
@@ -84,7 +84,7 @@ def test_subscription_created_before_its_watch_starts_at_the_revision_of_the_wat
     subscriptions = Subscriptions("boot")
     queue = subscriptions.subscribe(vitals=True)
     subscriptions.publish(event("joined"))
-    queue.begin_watch()
+    queue.start_or_resume_watch()
     subscriptions.publish(event("vitals"))
     assert queue.pop_event().revision == 1
 
@@ -159,7 +159,7 @@ def test_invalid_or_foreign_resume_token_forces_a_resync(token):
     subscriptions = Subscriptions("boot")
     with watch(subscriptions):
         subscriptions.publish(event("joined"))
-    assert subscriptions.subscribe().begin_watch(token) == ("resync" if token else "snapshot")
+    assert subscriptions.subscribe().start_or_resume_watch(token) == ("resync" if token else "snapshot")
 
 
 def test_resume_token_older_than_the_backlog_forces_a_resync():
@@ -168,7 +168,7 @@ def test_resume_token_older_than_the_backlog_forces_a_resync():
         pass
     for number in range(MAX_BACKLOG_EVENTS + 1):
         subscriptions.publish(event("record", f"n{number}"))
-    assert subscriptions.subscribe().begin_watch("boot-0") == "resync"
+    assert subscriptions.subscribe().start_or_resume_watch("boot-0") == "resync"
     assert len(resumed(subscriptions, "boot-1")) == MAX_BACKLOG_EVENTS
 
 

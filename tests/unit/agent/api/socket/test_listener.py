@@ -157,12 +157,12 @@ def test_listener_rebinds_after_its_socket_or_lock_file_is_deleted(tmp_path, los
 def test_socket_is_assigned_to_its_group_once_the_group_lookup_succeeds(path, monkeypatch):
     """The group may come from a directory service that starts after the agent."""
     late = open_listener(path, NO_GROUP)
-    assert (late.group, late.missing_group, late.retry_group_lookup()) == (None, NO_GROUP, False)
+    assert (late.group, late.missing_group, late.retry_missing_unix_group_lookup()) == (None, NO_GROUP, False)
     Path(path).unlink()
     again = late.rebind()
     late.close_after_replacement(again)
     monkeypatch.setattr(listener, "look_up_group_id", lambda name: os.getgid() if name == NO_GROUP else None)
-    assert again.retry_group_lookup()
+    assert again.retry_missing_unix_group_lookup()
     assert (again.group, again.missing_group, Path(path).stat().st_gid) == (os.getgid(), "", os.getgid())
     assert not again.needs_rebind
     again.close()
