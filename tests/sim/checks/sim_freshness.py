@@ -96,10 +96,10 @@ class BusyCluster:
     Args:
         owners: The indexes of the nodes whose usage changes. The default is all nodes.
         directly: If True, a node sends each change straight to its peers. If False, changes spread by ordinary gossip,
-        as in a cluster with an older agent, and each node publishes less often to limit the total traffic.
+            as in a cluster with an older agent. The nodes then publish at the interval that the rate limit reaches
+            when all of them are sending.
         padding: The number of bytes to append to each usage update.
-        actors: The number of workers on each node. If above 0, the nodes' lists of workers change instead of their
-        usage.
+        actors: The number of actors on each node. If above 0, the nodes' lists of actors change instead of their usage.
     """
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):

@@ -179,8 +179,8 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
     publisher = cluster.machines[7].node._parts
     publisher.broadcaster.clear()
-    # Two rules can trigger a full sync: the tables differ and have stopped changing, or they have differed for longer
-    # than a backoff. This check tests the first rule, so make the backoff long, as after a busy period.
+    # This check tests the sync that starts when differing tables have stopped changing. A sync also starts when the
+    # tables have differed for longer than a backoff. So make that backoff long, as after a busy period.
     sync = publisher.stream_sync
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
