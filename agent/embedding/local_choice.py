@@ -96,7 +96,7 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
     seeds = set(map(format_seed, gossip.seeds))
-    # An agent that uses one of the program's keys is in the right cluster. The result is None if the program has no
+    # An agent that uses one of the program's keys is in the right cluster. `key_matches` is None if the program has no
     # readable key file.
     key_matches = _is_agent_key_in_file(status, gossip.key_file)
     if key_matches:

@@ -48,8 +48,8 @@ class AgentSilenceTracker:
         """Sets `is_outdated` if the agent has been silent for too long. Returns False if it is too early to tell.
 
         A program that was suspended may have unread messages from the agent. So the program must first be seen running
-        several times, and each call of this method counts towards that. After a result of False, the caller must sleep
-        for `CHANCE_SECONDS` and call again.
+        several times, and calls of this method count towards that. After a result of False, the caller must sleep for
+        `CHANCE_SECONDS` and call again.
         """
         if now >= self._next_chance_at:
             self._chances += 1

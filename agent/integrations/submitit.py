@@ -435,13 +435,14 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
         """Installs a SIGTERM handler that saves a checkpoint of the submitted function, and exits.
 
         submitit calls this method inside the job, before it runs the function. shoal sends SIGTERM at the time limit,
-        at a cancellation, and when the node shuts down.
+        at a cancellation, and when the node shuts down. No handler is installed if the function has no checkpoint
+        method and the job cannot be requeued.
 
         Raises:
-            UncompletedJobError: the job was requeued, but its previous run saved no checkpoint to continue from.
+            UncompletedJobError: the job was requeued, but its previous run declined to save a checkpoint.
         """
-        # A run that is stopped without saving a checkpoint leaves this marker file. shoal may requeue the job anyway,
-        # so the next run must see the marker and fail.
+        # A run that gets SIGTERM but declines to save a checkpoint leaves this marker file. shoal may requeue the job
+        # anyway, so the next run must see the marker and fail.
         no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
         main_pid = os.getpid()
         if no_checkpoint_marker.exists():
