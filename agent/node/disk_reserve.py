@@ -15,12 +15,13 @@ from .disks import DiskSpace
 
 # The interval in seconds between measurements of the free disk space.
 MEASURE_SECONDS = 5.0
-# A full disk counts as usable again once its free space reaches this percentage of `reserve.disk`. The margin keeps the
-# node from being cordoned and uncordoned with every file that is written or deleted.
+# Hysteresis for the low-disk cordon, as a percentage of the setting `reserve.disk`. With a reserve of 10 GB, the node
+# is cordoned below 10 GB of free space, and uncordoned at 11 GB. Without the margin, the cordon would flap.
 _REOPEN_PERCENT = 110
-# A disk with fewer free inodes than this counts as full, because each job creates several files.
+# The minimum number of free inodes. Below it, a disk counts as full, because each job creates several files.
 _MIN_FREE_INODES = 100
-# The maximum length of a path that is quoted in the reason for a cordon. Other nodes discard a reason that is too long.
+# The maximum length of the path in a cordon reason such as "/data is too full". A longer path is shortened, because
+# other nodes discard a reason that is too long.
 _MAX_PATH_CHARACTERS = 100
 
 
@@ -36,7 +37,7 @@ class LowDiskSpaceTracker:
         self._reserve_mb = reserve_mb
         self._reopen_mb = -(-reserve_mb * _REOPEN_PERCENT // 100)
         self._shortages: list[tuple[str, _ShortageKind]] = []
-        """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
+        """A (path, what ran out) pair for each full disk, such as ("/data", SPACE). The oldest comes first."""
 
     def update_from_measurements(self, disks: Mapping[str, DiskSpace]) -> None:
         """Updates which disks count as full, given new measurements of all monitored paths. Ignores unknown amounts."""
@@ -52,7 +53,7 @@ class LowDiskSpaceTracker:
             if space.inodes is not None and space.free_inodes is not None:
                 # On a tiny file system, lower the threshold to 1 % of all inodes.
                 min_inodes = max(1, min(_MIN_FREE_INODES, space.inodes // 100))
-                # A disk that has run out of inodes counts as full until twice the threshold are free.
+                # Apply hysteresis: a disk that has run out of inodes stays full until it has twice `min_inodes` free.
                 self._start_or_end_shortage((path, _ShortageKind.INODES), space.free_inodes, min_inodes, 2 * min_inodes)
 
     def _start_or_end_shortage(
@@ -66,10 +67,10 @@ class LowDiskSpaceTracker:
 
     @property
     def cordon_reason(self) -> str:
-        """A message that says which disk is too full for the node to take new work, or "" if no disk is.
+        """The reason for cordoning this node, such as "/data is too full; ...", or "" if no disk is full.
 
-        The message is gossiped whenever it changes. So it leaves out the current free space, which changes all the
-        time.
+        The text does not quote the current free space. That number changes all the time, and each change would be
+        gossiped.
         """
         if not self._shortages:
             return ""

@@ -48,6 +48,7 @@ async def watch_engines(
         _log_new_warnings(sample, warned, logged_by_detection=set(map(str, logged_warnings())))
 
         current = detected_engines_to_gossip_form(sample, round(clock.wall_step))
+        # On a machine that has never run an inference engine, there is nothing to publish.
         has_any_engine = current.ollama_running or current.llama_server_running or current.models or current.servers
         has_published_before = published != Engines()
         if current != published and (has_any_engine or has_published_before):
@@ -78,8 +79,8 @@ def _detect_inference_engines(config: DetectConfig, previous_sample: survey.Engi
 def detected_engines_to_gossip_form(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:
     """Converts the detected state of the inference engines, such as Ollama, to the form that is gossiped.
 
-    Engines report in wall time when a loaded model will be unloaded, but gossip uses the agent's own clock. `wall_step`
-    is the number of seconds by which the wall clock is ahead of the agent's clock.
+    An engine reports the wall time at which it will unload each model. Gossip uses the agent's own clock instead, which
+    ignores changes to the wall clock. So `wall_step`, the seconds by which the wall clock is ahead, is subtracted.
     """
     ollama_running = sample.facts.get("ollama_running")
     llama_server_running = sample.facts.get("llama_server_running")

@@ -18,7 +18,8 @@ from ...capabilities.values.devices import DeviceGroup, minor_cards
 # Level Zero reads it as "all devices".
 _NO_INTEL_DEVICE = "9999"
 _HIDE_INTEL_GPUS = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
-# Hiding AMD GPUs takes both variables. Ray refuses to run with only the first, and PyTorch still counts one GPU.
+# The environment variables that hide all AMD GPUs from a program. Both are needed: with only ROCR_VISIBLE_DEVICES, Ray
+# refuses to run, and PyTorch still counts one GPU.
 _HIDE_AMD_GPUS = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
 _NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 
@@ -62,7 +63,7 @@ class GpuDevice:
     """The GPU's PCI bus address."""
     cuda_number: int | None = attrs.field(default=None, kw_only=True)
     links: tuple[tuple[str, int], ...] = attrs.field(default=(), kw_only=True)
-    """Pairs of another GPU's id and a score that rates the link, such as NVLink, from this GPU to that GPU."""
+    """The GPU's interconnects, such as NVLink, as pairs of (id of the GPU at the other end, score of the link)."""
     machine_vendors: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
     """The vendor of every GPU in the machine, including this GPU and GPUs that cannot be claimed."""
 
@@ -117,7 +118,8 @@ def gpu_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
             hip_indexes = ",".join(map(str, range(len(devices))))
             variables = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": hip_indexes, **_HIDE_INTEL_GPUS}
         case "intel":
-            # An Intel GPU can consist of several tiles. COMPOSITE makes the mask number whole GPUs instead of tiles.
+            # An Intel GPU can consist of several tiles. With COMPOSITE, the numbers in ZE_AFFINITY_MASK mean whole
+            # GPUs, not tiles.
             variables = hide_all | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
         case _:
             variables = hide_all

@@ -1,9 +1,10 @@
 """Records the runs and failures of workloads, stores and gossips them, and merges them with those of other nodes.
 
-Each node gossips only what was recorded on it. To cancel a failure that another node recorded, this node gossips the
-same failure marked as overridden, with a slightly later expiry (`FailureRecord.lifted`). The later expiry wins in a
-merge, so a new failure in turn replaces the override. Timestamps come from the agent's `Clock`, except in the state
-file, which has wall time.
+Each node gossips only what was recorded on it, so it cannot delete a failure that another node recorded. Instead it
+gossips a tombstone: the same failure, marked as cancelled and with a slightly later expiry (`FailureRecord.lifted`).
+The later expiry wins in a merge, so a new failure in turn replaces the tombstone.
+
+Timestamps come from the agent's `Clock`, except in the state file, which has wall time.
 
 `daemon/parts` runs `Histories`. The API and programs that embed an agent add runs to it, and read it to place work.
 """
@@ -77,7 +78,7 @@ class Histories:
 
         # The history in memory is read from several threads, so `_lock` guards it.
         self._lock = threading.Lock()
-        self._own = _load_history(state, self.clock)
+        self._own = _load_run_history_from_disk(state, self.clock)
         self._pending: list[Observation] = []
         """The runs that have been recorded, but not yet added to this node's history."""
         self._merged: _MergedHistory | None = None
@@ -94,7 +95,7 @@ class Histories:
     def own(self) -> History:
         """The runs and failures that were recorded on this node."""
         with self._lock:
-            return self._merge_pending_runs()
+            return self._flush_buffered_runs_into_history()
 
     def state(self, now: float, unix: float) -> ClusterState:
         """Returns the runs and failures that all nodes have recorded, for use in a placement decision.
@@ -121,28 +122,32 @@ class Histories:
     def fail(
         self, scope: FailureScope, failure_class: str, unix: float, uid: int | None = None
     ) -> FailureRecord | None:
-        """Records a failure for a node and kind of work (`scope`).
+        """Records that a kind of workload has failed on a node. `scope` names the node and the kind of workload.
 
-        Returns the failure record that applies to that scope after merging with the records of other nodes.
+        Other nodes may have recorded failures for the same scope. Returns the record that is in effect after merging
+        with theirs.
         """
         failures = self.own.failures.recorded(scope, failure_class, float(int(unix)), uid)
-        self._replace_failures(failures, failures.get(scope))
+        self._set_local_failure_records(failures, failures.get(scope))
         return self.failures.get(scope)
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
-        """Cancels the failures recorded for exactly this node and kind of work, whichever node recorded them."""
+        """Clears the recorded failures of one kind of workload on one node (`scope`), whichever node recorded them."""
         record = self.failures.get(scope)
         if record is not None:
             lifted = record.lifted(uid)
-            self._replace_failures(self.own.failures.succeeded(scope).merged([lifted]), lifted)
+            self._set_local_failure_records(self.own.failures.succeeded(scope).merged([lifted]), lifted)
 
     @property
     def failures(self) -> Failures:
-        """The failures that all nodes recorded."""
+        """The workload failures that the nodes of the cluster have recorded, merged into one collection."""
         return self._get_merged_history(None).failures
 
     def announce(self) -> None:
-        """Gossips this node's history if it has changed. An empty history is sent only to replace an earlier one."""
+        """Gossips this node's history of workload runs and failures, if it has changed.
+
+        Nothing is sent until the node has recorded its first run or failure.
+        """
         own = self.own
         payload = HistoryPayload(own).encode()
         if payload != self._published and (self._published is not None or own.observations or own.failures):
@@ -173,13 +178,13 @@ class Histories:
             await self._has_unpublished_changes.wait()
             self._has_unpublished_changes = trio.Event()
             with self._lock:
-                self._own = self._merge_pending_runs().pruned(self.clock.unix())
+                self._own = self._flush_buffered_runs_into_history().pruned(self.clock.unix())
             self.announce()
             if self._state is not None:
                 await write_in_thread(self.save)
             await trio.sleep(PUBLISH_SECONDS)
 
-    def _merge_pending_runs(self) -> History:
+    def _flush_buffered_runs_into_history(self) -> History:
         """Adds the buffered runs to this node's history, and returns that history. The caller must hold `_lock`."""
         if self._pending:
             runs, self._pending = self._pending, []
@@ -190,14 +195,14 @@ class Histories:
                 self._merged = attrs.evolve(self._merged, state=state)
         return self._own
 
-    def _replace_failures(self, failures: Failures, added_record: FailureRecord | None) -> None:
-        """Replaces this node's list of failed workloads with `failures`.
+    def _set_local_failure_records(self, failures: Failures, added_record: FailureRecord | None) -> None:
+        """Replaces this node's list of failed workloads with `failures`, and keeps the cluster-wide cache consistent.
 
-        If the change adds a failure, pass it as `added_record`, so that the cached history of all nodes can be updated.
-        If the change removes failures, pass None, which clears that cache.
+        If the change adds a failure, pass it as `added_record`, and it is added to the cache too. If the change removes
+        failures, pass None, which invalidates the cache.
         """
         with self._lock:
-            self._own = attrs.evolve(self._merge_pending_runs(), failures=failures)
+            self._own = attrs.evolve(self._flush_buffered_runs_into_history(), failures=failures)
             cached = self._merged
             if cached is not None and added_record is not None:
                 state = attrs.evolve(cached.state, failures=cached.state.failures.merged((added_record,)))
@@ -214,21 +219,22 @@ class Histories:
         """
         other_histories = self._others()
         with self._lock:
-            own_history = self._merge_pending_runs()
+            own_history = self._flush_buffered_runs_into_history()
             cached = self._merged
         if cached is not None:
             is_up_to_date = cached.others is other_histories
             if is_up_to_date or (now is not None and now - cached.at < JOIN_SECONDS):
                 return cached.state
 
-        # Merge without holding the lock. If the time is unknown, date the result so that it never counts as recent.
+        # Merge the histories without holding the lock, because merging is slow.
         state = _merge_histories([*other_histories.values(), own_history])
+        # If the caller gave no time, use a timestamp so old that the cached result never counts as recent.
         merged_at = float("-inf") if now is None else now
         merged = _MergedHistory(other_histories, state, merged_at)
         with self._lock:
             # If this node recorded a run or failure during the merge, the result is already outdated. Do not cache it
             # then.
-            if self._merge_pending_runs() is own_history:
+            if self._flush_buffered_runs_into_history() is own_history:
                 self._merged = merged
         return state
 
@@ -238,7 +244,7 @@ class Histories:
         if any(record is not None and record.is_active(unix) for record in others):
             self.lift(scope)
         elif own is not None:
-            self._replace_failures(self._own.failures.succeeded(scope), None)
+            self._set_local_failure_records(self._own.failures.succeeded(scope), None)
 
 
 def _merge_histories(histories: Iterable[History]) -> ClusterState:
@@ -248,7 +254,7 @@ def _merge_histories(histories: Iterable[History]) -> ClusterState:
     return ClusterState(observations=everything.observations, failures=everything.failures)
 
 
-def _load_history(state: StateDirectory | None, clock: Clock) -> History:
+def _load_run_history_from_disk(state: StateDirectory | None, clock: Clock) -> History:
     """Loads this node's history from disk. Corrects impossible timestamps, which a wrong wall clock can cause."""
 
     def decode(value: Any) -> History:

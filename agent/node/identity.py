@@ -42,8 +42,8 @@ class StoredIdentity:
 def may_have_cloned_node_id(state: StateDirectory | None, *, has_peers: bool) -> bool:
     """Returns True if another machine may have the same stored node id, as happens when a disk image is cloned.
 
-    Clones often share /etc/machine-id too, so that file cannot rule this out. A stored id is trusted only if it was
-    saved during the current boot, and the node has had peers.
+    Comparing /etc/machine-id would not help, because clones often share that file too. So a stored node id is suspect
+    unless it was saved since the last boot and this node has had peers (`has_peers`).
 
     Call this before `create_identity_for_new_run`, which overwrites the stored boot id.
     """
@@ -66,8 +66,8 @@ def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> I
     """
     stored = _load_identity_or_create_node_id(state)
 
-    # The generation must increase with each agent start, even if saving it fails. So make it at least the current time,
-    # which is higher at the next start unless the wall clock goes back.
+    # The generation counter must be higher at each start of the agent, even if the previous value could not be saved.
+    # So use the current time in milliseconds as a lower bound. That works unless the wall clock goes back.
     generation = max(stored.generation + 1, min(unix_ms, GENERATION_CAP))
     identity = Identity(node_id=stored.node_id, generation=generation, boot_id=secrets.token_bytes(8))
     try:

@@ -82,7 +82,8 @@ class RuntimesPayload:
     starting: tuple[Runtime, ...] = ()
     supervisors: tuple[Runtime, ...] = ()
     avoiding: tuple[Runtime, ...] = ()
-    """Reports from this node's proxies. Each report names workers to which a proxy has stopped sending requests."""
+    """Outlier ejection reports from this node's proxies. Each names workers that a proxy no longer sends requests to.
+    """
 
     def encode(self) -> bytes:
         arrays = [self.runtimes, self.starting, self.supervisors]
@@ -101,7 +102,10 @@ class RuntimesPayload:
 
 
 def runtime_descriptions_size_bytes(runtimes: Iterable[Runtime]) -> int:
-    """Returns the bytes that these workers take up in gossip, not counting the fields that the agent adds."""
+    """Returns the gossiped size in bytes of the fields that clients supplied for these workers.
+
+    Fields that the agent adds, such as the user and the start time, are not counted.
+    """
     return len(encode_msgpack([[encode_runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
 
 
@@ -123,8 +127,8 @@ def _decode_runtime_row_or_none(row: object, path: str) -> Runtime | None:
         return None
 
 
-# Caches the decoded worker entries that are still in use, by their encoded bytes. A node gossips its whole list after
-# each change, so most entries need not be validated again.
+# A cache of decoded workers, keyed by their encoded bytes. When one worker changes, its node gossips the whole list
+# again, and the cache saves validating the unchanged workers a second time.
 _RUNTIME_CACHE: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
 _ROWS = list_of(Check(_decode_runtime_row_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

@@ -28,8 +28,8 @@ _NUMERIC_FIELDS = tuple(field.name for field in attrs.fields(NodeVitals) if fiel
 async def sample_periodically(sample: Callable[[], None], next_wakeup_time: Callable[[float], float]) -> None:
     """Calls `sample` now, and then about once a second. A sample takes less than 1 ms, so it needs no thread.
 
-    Each wakeup of the process costs CPU time. So `next_wakeup_time` is given the desired delay, and returns a nearby
-    time at which the process wakes up anyway.
+    Timers are coalesced to save CPU time: `next_wakeup_time` takes the desired delay, and returns a nearby time at
+    which the process wakes up anyway.
     """
     while True:
         sample()

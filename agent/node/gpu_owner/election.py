@@ -15,10 +15,10 @@ import attrs
 
 
 class GpuContender(NamedTuple):
-    """One of the agents on a machine that have detected the same GPU, and that compete to own it.
+    """A candidate in the election of a GPU's owner: one of the agents on the machine that have detected the GPU.
 
-    Instances sort by priority: system agents come before agents embedded in a program, and within each kind the agent
-    that started first comes first.
+    Candidates sort by priority. Standalone agents come before agents that are embedded in a program. Among agents of
+    one kind, the agent that started first wins.
     """
 
     is_embedded: bool
@@ -29,28 +29,29 @@ class GpuContender(NamedTuple):
 
 
 def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
-    """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it.
+    """Elects the owner of a GPU that several agents on one machine have detected. Returns None if `me` wins.
 
-    Only the owner hands a GPU out, so that two agents do not give it to two jobs. An agent is either a system agent (a
-    process of its own), or is embedded in a user's program. Agents sort by priority, so `min` picks the best.
+    Only the owner hands the GPU out, so that two agents do not give it to two jobs. An agent is either a system agent
+    (a standalone daemon), or is embedded in a user's program. Agents sort by priority, so `min` picks the best.
     """
     # Never give up a GPU that this agent is using.
     if me.is_in_use:
         return None
     owners = [other for other in others if other.owns]
 
-    # A system agent waits for an embedded owner to give the GPU up. It ignores other system agents, because an operator
-    # who runs several on one machine does so on purpose.
+    # This agent is a system agent. If an agent embedded in a program still owns the GPU, wait for it to give the GPU
+    # up. Do not compete with other system agents: an operator who runs several on one machine does so on purpose.
     if not me.is_embedded:
         embedded_owners = [other for other in owners if other.is_embedded]
         return min(embedded_owners, default=None)
 
     if me.owns:
-        # After two clusters merge, the GPU may have a second owner. Yield if that owner uses the GPU or has priority.
+        # This agent owns the GPU, but after two clusters merge, another agent may own it too. Give way to that agent if
+        # it is using the GPU or has priority.
         stronger_owners = [other for other in owners if other.is_in_use or other < me]
         if stronger_owners:
             return min(stronger_owners)
-        # Hand the idle GPU over to a system agent, if there is one.
+        # This agent is embedded in a program and is not using the GPU. Hand it to a standalone agent, if there is one.
         system_agents = [other for other in others if not other.is_embedded]
         return min(system_agents, default=None)
 
@@ -73,8 +74,9 @@ class ClaimedGpuProcessTracker:
 
     def update_from_measurement(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
         """Updates `pids`, given the processes that are now computing on the GPU and whether the GPU is claimed."""
-        # A process may start just before its claim ends, and show up only in the next measurement. So count new
-        # processes as the claim's for one more measurement after the claim has ended.
+        # A job may start a GPU process just before its claim ends, and the process shows up only in the next
+        # measurement. So attribute new processes to the claim if the GPU is claimed now, or was claimed at the previous
+        # measurement.
         if is_claimed or self._was_claimed:
             self.pids = computing_pids - self._unrelated_pids
         else:

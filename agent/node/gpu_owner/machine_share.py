@@ -29,7 +29,10 @@ class SharedMachineUsage(NamedTuple):
     granted: PoolAmounts = ()
     """How much of this agent's CPUs and memory the other agents have already handed out to claims."""
     unclaimed_used_mb: int | None = None
-    """The MiB of memory used by processes without a claim, as reported by the other agents that have memory claims."""
+    """The MiB of memory that processes outside any claim are using, according to the other agents on the machine.
+
+    It is None unless one of those agents has granted a claim on memory.
+    """
     reserved_gpu_indexes: tuple[int, ...] = ()
     """The GPUs that the machine's system agent excludes from claims with the setting `reserve.gpus`."""
 
@@ -46,9 +49,10 @@ class AgentOnMachine(NamedTuple):
 
     @property
     def hostname(self) -> object:
-        """The host name that the agent detected, ignoring any override by an operator; None for a simulated node.
+        """The agent's detected host name, which is compared to decide whether two agents run on the same host.
 
-        A container with its own host name counts as a separate machine.
+        So a container with its own host name counts as a separate host. If an operator has overridden the label
+        `hostname`, the override is ignored. Returns None for a simulated node, which detects no hardware.
         """
         source = self.sources.get("hostname")
         return self.node.get("hostname") if source is None else source.detected
@@ -69,8 +73,8 @@ class AgentOnMachine(NamedTuple):
         """Returns True if this system agent has excluded the GPU `gpu_key` from claims (setting `reserve.gpus`)."""
         if not is_older(self.node.version, SHARING_SINCE):
             return gpu_key in self.neighbour.ownership.reserved
-        # Before shoal 0.6.0, an agent does not gossip the ids of its reserved GPUs. If such an agent on this host has
-        # reserved some GPU, and does not list this GPU as claimable, assume that it has reserved this GPU.
+        # The other agent is older than shoal 0.6.0. It gossips whether it has reserved GPUs, but not their ids. So
+        # guess: if it has reserved any GPU on this host, and does not offer this GPU, then it has reserved this GPU.
         gpus = (self.node.usage and self.node.usage.gpus) or ()
         has_reserved = any(gpu.is_reserved and not gpu.fault for gpu in gpus)
         return has_reserved and self.is_on_same_host(me) and self.neighbour.gpu_status(gpu_key) is None
@@ -78,7 +82,7 @@ class AgentOnMachine(NamedTuple):
 
 def agents_sharing_capacity(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
     """Returns the other running agents on this host that hand out the same CPUs and memory as `me`."""
-    return [other for other in others if _must_share_capacity(me, other) and _is_separate_running_agent(me, other)]
+    return [other for other in others if _must_share_capacity(me, other) and _is_running_at_another_address(me, other)]
 
 
 def _must_share_capacity(me: AgentOnMachine, other: AgentOnMachine) -> bool:
@@ -92,9 +96,9 @@ def _must_share_capacity(me: AgentOnMachine, other: AgentOnMachine) -> bool:
     return not is_capacity_set_by_operator
 
 
-def _is_separate_running_agent(me: AgentOnMachine, other: AgentOnMachine) -> bool:
+def _is_running_at_another_address(me: AgentOnMachine, other: AgentOnMachine) -> bool:
     is_running = other.neighbour.is_living and other.neighbour.ended_at is None
-    # An agent with the same address is an earlier run of this agent.
+    # After a restart, gossip may still list this agent's own earlier run. Recognize that entry by its address.
     return is_running and other.node.addr != me.node.addr
 
 
@@ -103,8 +107,9 @@ def sum_resources_claimed_via_other_agents(
 ) -> SharedMachineUsage:
     """Returns how much of this agent's CPUs and memory the other agents on the machine have handed out to claims.
 
-    This agent may be confined to part of the machine by a cgroup limit, as in a container. So the claims inside and
-    outside that limit are added up separately.
+    This agent must not hand out the same resources again. It may run in a container that is limited to, say, 4 of 16
+    CPUs. A claim inside that container takes from the 4 CPUs, while a claim outside may fit on the other 12. So the two
+    kinds of claim are added up separately.
     """
     claimed_inside = Counter[str]()
     claimed_outside = Counter[str]()
@@ -159,10 +164,11 @@ def _int_label_or_zero(node: NodeRecord, label: str) -> int:
 
 
 def system_agents_to_obey(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
-    """Returns the machine's system agents, whose cordon and reserved GPUs an agent embedded in a program obeys.
+    """Returns the machine's standalone (system) agents, whose cordon and reserved GPUs also apply to `me`.
 
-    Returns [] if `me` is not embedded. A system agent that has stopped still counts, until another system agent runs
-    under the same host name.
+    This concerns only agents that are embedded in a user's program, so the result is [] for any other `me`.
+
+    A system agent that has stopped is still returned, unless a running one with the same host name has replaced it.
     """
     system_agents = [other for other in others if me.is_embedded and not other.is_embedded]
     running_hostnames = [other.hostname for other in system_agents if other.neighbour.is_living]
@@ -170,10 +176,10 @@ def system_agents_to_obey(me: AgentOnMachine, others: Sequence[AgentOnMachine]) 
 
 
 def find_system_agent_to_follow(me: AgentOnMachine, system_agents: Sequence[AgentOnMachine]) -> NodeRecord | None:
-    """Returns the system agent on this host, so that the embedded agent `me` can copy its cordon or drain.
+    """Returns the standalone agent whose cordon or drain `me`, an agent embedded in a program, should copy.
 
-    Returns None if there is no system agent. Also returns None if several are running, because none of them then stands
-    for the whole host.
+    That is the standalone (system) agent on the same host. Returns None if the host has none. Also returns None if
+    several are running, because none of them then stands for the whole host.
     """
     nodes = [agent.node for agent in system_agents if agent.is_on_same_host(me)]
     if sum(node.state.is_living for node in nodes) > 1:

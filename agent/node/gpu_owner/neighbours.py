@@ -27,9 +27,10 @@ class NeighbourAgent:
     ended_at: float | None = None
     """The time at which the local agent concluded that the other agent had exited, or None."""
     vacated_gpu_keys: set[str] = attrs.field(factory=set[str])
-    """The hashed ids of the GPUs that the other agent's jobs have stopped using since that agent exited.
+    """The hashed ids of the GPUs on which the other agent, now exited, has no jobs left.
 
-    The jobs of an agent can outlive it. Once they are gone from a GPU, any new process there must be someone else's.
+    An agent's jobs can outlive it and keep a GPU busy. Once a GPU is in this set, a new process on it is not mistaken
+    for one of those jobs.
     """
 
     def update_liveness(self, namespace: str, present_node_ids: Container[str], now: float) -> None:
@@ -39,13 +40,14 @@ class NeighbourAgent:
         `present_node_ids` are the agents whose sockets are visible in `namespace`, the local agent's namespace.
         """
         if not self.ownership.is_embedded:
-            # A standalone agent keeps its claims across a restart. So treat it as running until gossip forgets it.
+            # The other agent is a standalone daemon, whose claims survive its restart. So even if it is down, treat it
+            # as running until it is removed from the gossip member list.
             is_running = self.is_listed
         elif namespace and namespace == self.ownership.namespace:
             # The other agent is embedded in a program, and its socket disappears as soon as that program exits.
             is_running = self.node_id in present_node_ids
         else:
-            # The other agent's socket cannot be seen from here, so rely on gossip's failure detector.
+            # Fall back to gossip's failure detector, because the other agent's Unix socket is not visible from here.
             is_running = self.is_living
         if is_running:
             self.ended_at, self.vacated_gpu_keys = None, set()

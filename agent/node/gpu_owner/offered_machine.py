@@ -12,8 +12,8 @@ from ..record.record_manager import NodeRecordManager
 class ClaimableHardware:
     """The hardware that this agent may hand out to claims: the machine, minus the GPUs that other agents own.
 
-    `other_owners` maps the id of each excluded GPU to the node id of its owner. The claim manager reads this object as
-    its `MeasurementSource`.
+    Several agents can run on one machine, and each GPU is handed out by only one of them, its owner. `other_owners`
+    maps the id of each GPU that another agent owns to that agent's node id.
     """
 
     def __init__(self, record_manager: NodeRecordManager) -> None:

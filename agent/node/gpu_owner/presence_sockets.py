@@ -80,7 +80,7 @@ class PresenceSockets:
             for gpu, node_id, cluster, is_embedded, has_peers in names
         ]
         others = [presence for presence in listed if presence not in self._bound]
-        # The file should list this agent's own sockets too. If it lists none of them, it cannot be trusted.
+        # Sanity check: /proc/net/unix must list this agent's own sockets too. If none is listed, distrust the file.
         return others if len(others) < len(listed) else None
 
     def close(self) -> None:

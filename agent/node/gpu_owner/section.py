@@ -13,8 +13,8 @@ from ....capabilities.values.checks import Check, flag, integer, list_of, row_of
 from ....placement.resources.usage import MAX_GPUS
 from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
-# After an agent exits, the other agents wait for its leases on a GPU to expire before they take the GPU over. This is
-# the longest such wait, in seconds.
+# Upper bound in seconds for a GPU lease that an agent gossips. When an agent exits, the other agents on the machine
+# wait for its leases to expire before they take its GPUs over, so this also bounds that wait.
 MAX_LEASE_SECONDS = 3600
 _KEY_BYTES = 6
 _PATH_BYTES = 4096
@@ -52,11 +52,19 @@ class OwnershipPayload(NamedTuple):
     namespace: str = ""
     """The network namespace in which other agents can see this agent's abstract Unix sockets; "" if it has none."""
     socket: str = ""
-    """The path of the agent's local socket. The processes of the agent's jobs are tagged with this path."""
+    """The path of the agent's API socket. The agent's jobs are tagged with this path, which tells whose jobs they are.
+    """
     sole_user: str = ""
-    """If set, an agent embedded in a program should get only this user's jobs. "" allows the jobs of all users."""
+    """The only user whose jobs should be sent to this agent, or "" for all users.
+
+    An agent that is embedded in a user's program sets this if no other user can access its socket, and the machine also
+    has a standalone agent.
+    """
     follows: str = ""
-    """An agent embedded in a program copies the cordon or drain of the machine's system agent, which has this id."""
+    """The node id of the standalone agent on this machine whose cordon or drain this agent copies, or "".
+
+    Only an agent that is embedded in a program copies another agent's state.
+    """
     reserved: tuple[str, ...] = ()
     """The hashed identities of the GPUs that are listed in the agent's setting `reserve.gpus`."""
     cgroups: str = ""
@@ -92,7 +100,10 @@ def decode_node_record_fields(data: bytes) -> dict[str, Any]:
 
 
 def _user_allowed_to_run_jobs(payload: OwnershipPayload) -> str | None:
-    """Returns the only user besides root whose jobs may run on the node. None means every user, and "" nobody."""
+    """Returns the one user who may run jobs on the node, None if all users may, or "" if no user may.
+
+    A restriction to one user does not apply to root.
+    """
     if payload.is_embedded and not payload.socket:
         return ""
     return payload.sole_user or None

@@ -38,8 +38,8 @@ def load_configured_key_ring(
     except BadConfiguration as error:
         if not setting_source:
             raise
-        # Prefix the error with the setting's source and name. If the configuration was built in code, both are the same
-        # text, so drop the duplicate.
+        # Prefix the error with "SOURCE: gossip.key_file". For a configuration that was built in code, the source is
+        # itself "gossip.key_file", so avoid printing that twice.
         prefix = ": ".join(dict.fromkeys((setting_source, "gossip.key_file")))
         prefixed_error = BadConfiguration(f"{prefix}: {error.message}", hint=error.hint)
         prefixed_error.is_temporary = error.is_temporary

@@ -22,8 +22,8 @@ from ....capabilities.values.errors import ValueRefused
 from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import decode_msgpack, encode_msgpack
 
-# Maximum number of removed keys that the gossiped key list names, so that the list does not grow with each rotation. A
-# node that was down for more removals than this never learns of the oldest, and may bring that key back.
+# The maximum number of removed keys that the gossiped key list names, so that the list does not grow with each
+# rotation. If a node misses more removals than this while it is down, it may bring the oldest removed key back.
 MAX_REMOVED_KEYS = 16
 EPOCH_LIMIT = 1 << 32
 _REPORT_FORMAT_VERSION = 1
@@ -55,9 +55,9 @@ class KeyDocument:
     proof: bytes = b""
     """A MAC that authenticates the document, made with the key whose id is `prover`. Older agents send no MAC."""
     at_once: bool = False
-    """If True, nodes stop accepting a removed key at once, without a grace period.
+    """A flag that makes nodes reject a removed key immediately, without the usual grace period.
 
-    This flag is not among the fields that are hashed and signed.
+    The message's hash and MACs do not cover this flag.
     """
     more_proofs: tuple[tuple[str, bytes], ...] = ()
     """Further (key id, MAC) pairs, so that a node which lacks the main signing key can still verify this message.
@@ -113,9 +113,9 @@ class KeyDocument:
         if not candidate_ids:
             return current_ring
 
-        # A ring holds at most `MAX_KEYS` keys, and an attacker with a leaked key could fill it through gossip. An
-        # operator must still be able to add a key. So keep the encryption key first, then the newest local keys, and
-        # only then the gossiped keys.
+        # A key ring holds at most `MAX_KEYS` keys. If there are more, keep the encryption key, then the newest locally
+        # installed keys, and then the gossiped keys. Otherwise an attacker could fill the ring through gossip, and
+        # leave no room for an operator's new key.
         ids_by_priority = [*dict.fromkeys((candidate_ids[0], *reversed(local_ids), *listed_ids))]
         kept_ids = ids_by_priority[:MAX_KEYS]
         return KeyRing(tuple(keys_by_id[id_] for id_ in candidate_ids if id_ in kept_ids))

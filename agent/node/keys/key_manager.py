@@ -54,15 +54,15 @@ log: Log = Log("shoal.agent")
 
 _Result = TypeVar("_Result")
 
-# Seconds for which a node still accepts an encryption key after its removal. The node also replies with that key to
-# peers that recently used it. The delay gives gossip time to tell those peers of the removal, even with the slower
-# `wan` profile.
+# The grace period, in seconds, during which a removed encryption key still works. It gives gossip time to tell all
+# peers of the removal, even with the slow `wan` profile. Until then, a peer that sends with the old key gets its reply
+# in that key.
 REMOVED_KEY_GRACE_SECONDS = 10.0
-# One node at a time gossips the cluster's key list. This is the minimum number of seconds between two checks of which
-# node that is. The answer changes only when the members change.
+# The minimum interval, in seconds, between two checks of whether this node should gossip the cluster's key list. Only
+# one node does so at a time, and the choice changes only when the members change.
 REPORT_REFRESH_SECONDS = 1.0
-# A node remembers the key lists that it has refused, so that it logs each list only once. This limit on their number
-# keeps an attacker from filling the memory.
+# The maximum number of refused key lists that a node remembers in order to log each only once. The limit keeps an
+# attacker from filling the memory.
 _MAX_REFUSED_DOCUMENTS = 64
 # Maximum number of node names in one error message, so that the message stays readable.
 _MAX_NAMES_IN_MESSAGE = 8
@@ -93,9 +93,9 @@ class KeyManager:
         self.changes: ChangeQueue = ChangeQueue()
         """Serializes all key changes, whether they come from an operator's command or from another node."""
         self._queued_documents: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
-        """The key lists that members have gossiped and that this node has yet to adopt or refuse, by node id.
+        """The gossiped key lists that this node has yet to adopt or refuse, by the sender's node id.
 
-        Each list is paired with the version numbers that this node considered plausible when the list arrived.
+        Each value is (key list, the version numbers that this node considered plausible when the list arrived).
         """
         self.refused_documents: dict[tuple[bytes, DocumentVersion], str] = {}
         """Why each gossiped key list was refused, by (sender's node id, list version). `shoal doctor` shows this."""
@@ -154,20 +154,20 @@ class KeyManager:
     def key_ids_for_pinging_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
         """Returns the ids of the encryption keys with which to ping a node that is down.
 
-        These are the current keys that the node had when it was last seen (`last_known_ids`). A node that has missed a
-        key rotation may have none of them. It is pinged with the current encryption key, which it needs anyway to
-        rejoin.
+        `last_known_ids` names the keys that the node had when it was last seen. The result is those of them that are
+        still current. If a key rotation has replaced them all, the result is the current encryption key, which the node
+        needs anyway in order to rejoin.
         """
-        # Consider only the keys in the cluster's key list or in the key file. A key that an operator has deleted from
-        # the file still decrypts, but may belong to another cluster.
+        # Leave out any key that is neither in the cluster's key list nor in the key file. A key that an operator
+        # has deleted from the file still decrypts, but it may belong to another cluster.
         current_ids = {*self._stored.document.ids, *self._file_ring.ids}
         shared_ids = [id_ for id_ in self._desired_ring.ids if id_ in last_known_ids and id_ in current_ids]
         return shared_ids or [self._desired_ring.in_use]
 
     def publish_key_report(self) -> None:
-        """Gossips the ids of this node's keys, unless nothing has changed since the last call.
+        """Gossips the ids of this node's encryption keys, unless nothing has changed since the last call.
 
-        If this node is the one that distributes the cluster's key list, the list is attached.
+        One node is chosen to gossip the cluster-wide list of keys. If that is this node, the message includes the list.
         """
         document = self._stored.document
         is_carrier = (
@@ -184,18 +184,18 @@ class KeyManager:
         self.schedule_key_report_refresh()
 
     def recheck_refused_documents(self) -> None:
-        """Gives a second chance to the gossiped key lists that this node refused for an implausible version number.
+        """Re-examines the gossiped key lists that this newly joined node refused for an implausible version number.
 
-        A new node judges a list's version by what its peers report, and the peers may have confirmed that version by
-        now. Does nothing once this node has adopted a key list.
+        For example, a new node refuses version 500 at first, because it may be forged. Once its peers have reported
+        version 500 for long enough, the node accepts the list. Does nothing after this node has adopted a key list.
         """
         if self.refused_documents and not self._stored.document.epoch:
             epochs = self.reports.trusted_epochs(count_as_check=True)
             for document, member in self.reports.documents_with_senders():
                 if self.refused_documents.get((member.node_id, document.order)) == KeyDocumentVerdict.FAR.value:
                     self._queue_received_key_document(document, member, epochs)
-                    # Schedule another check. A version number is trusted only after peers have reported it in many
-                    # consecutive checks.
+                    # Keep polling while the list is refused. Its version number becomes trusted only after peers have
+                    # reported it in many polls in a row.
                     self.schedule_key_report_refresh()
 
     def _queue_received_key_document(
@@ -203,7 +203,8 @@ class KeyManager:
     ) -> None:
         """Queues a list of cluster keys that a member has gossiped, to be adopted or refused later.
 
-        The decision waits for the key changes in progress, because a new key may be needed to verify the list.
+        The list is not checked at once, because a key that is just being installed may be needed to verify its
+        signature.
         """
         self._queued_documents[member.node_id] = (document, trusted_epochs)
         self._document_queued.set()
@@ -233,14 +234,14 @@ class KeyManager:
         known_keys = (*self._desired_ring.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
         verdict = judge_key_document(document, self._stored, known_keys, trusted_epochs)
         if verdict is not KeyDocumentVerdict.FOLLOW:
-            return PlannedChange(apply=partial(self._record_refused_document, document, member_id, verdict))
+            return PlannedChange(apply=partial(self._log_refused_key_list_once, document, member_id, verdict))
 
         proof_rank = highest_trust_level_of_signing_keys(document, self._stored, known_keys) or 0
         new_state = adopt_key_document(document, self._stored, proof_rank)
         store = None if self._state is None else partial(new_state.save_or_queue, self._state)
-        return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
+        return PlannedChange(store=store, apply=partial(self._switch_to_keys_received_by_gossip, new_state))
 
-    def _record_refused_document(self, document: KeyDocument, member_id: bytes, verdict: KeyDocumentVerdict) -> None:
+    def _log_refused_key_list_once(self, document: KeyDocument, member_id: bytes, verdict: KeyDocumentVerdict) -> None:
         """Logs and remembers that this node refused the list of cluster keys (`document`) that a member has gossiped.
 
         Each refusal is logged once. A list that is merely outdated or already known does not count as refused.
@@ -295,11 +296,11 @@ class KeyManager:
         self._keys_in_grace_period = tuple(key for key in self._keys_in_grace_period if key not in dropped_keys)
         self._apply_keys_to_cipher()
 
-    def _apply_adopted_document(self, stored: StoredKeys) -> None:
+    def _switch_to_keys_received_by_gossip(self, stored: StoredKeys) -> None:
         """Starts using the encryption keys of a gossiped key list that this node has just adopted.
 
-        This node may have refused the same list earlier, or a slightly older list. Those refusals are obsolete, and are
-        forgotten.
+        If this node had earlier refused the same list or a slightly older one, it also forgets those refusals, so that
+        `shoal doctor` stops reporting them.
         """
         document = stored.document
         for member, order in list(self.refused_documents):
@@ -328,14 +329,14 @@ class KeyManager:
         old_ring = self.ring
         self._end_grace_period_of_restored_keys()
         new_ring = ring_with_extra_keys(self._desired_ring, self._keys_in_grace_period)
-        # The cipher remembers which peers still use an old key. Assigning the ring resets that memory, so assign the
-        # ring even if it is unchanged.
+        # Assign the key ring even if it is unchanged. As a side effect, the cipher forgets which peers were using an
+        # old key.
         self.seal.ring = new_ring
         self._tell_cipher_which_peers_have_current_key()
         self._announce_key_change(old_ring, new_ring)
 
     def _end_grace_period_of_restored_keys(self) -> None:
-        """Stops treating a key as recently removed if the key is among this node's regular keys again."""
+        """Takes a key off the list of recently removed keys if the key has been installed again."""
         self._keys_in_grace_period = tuple(
             key for key in self._keys_in_grace_period if key not in self._desired_ring.keys
         )
@@ -349,9 +350,9 @@ class KeyManager:
         self.publish_key_report()
 
     def _tell_cipher_which_peers_have_current_key(self) -> None:
-        """Tells the gossip cipher which peers have the current encryption key, and so need no older key.
+        """Tells the gossip cipher which peers have the current encryption key, so that it uses no older key with them.
 
-        If this node has only one key, there is no older key to fall back to, and the cipher gets an empty set.
+        If this node has only one key, the cipher has no choice to make, and is given an empty set.
         """
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
@@ -386,9 +387,9 @@ class KeyManager:
         key = _call_converting_key_errors(parse_key, key_text)
         new_key_id = key_id(key)
 
-        # A removed key normally cannot be installed again. But while an operator installs a new key node by node, an
-        # attacker can see its id and gossip its removal. So still allow a local install if this node has never had the
-        # key.
+        # Refuse to reinstall a key that has been removed, except for a local install of a key that this node never had.
+        # Without the exception, an attacker could block a new key that an operator is installing node by node, by
+        # gossiping the key's removal.
         has_had_key = new_key_id in {*self._stored.file, *self._stored.ranks}
         if everywhere or has_had_key:
             self._refuse_if_key_was_removed(key)
@@ -397,7 +398,9 @@ class KeyManager:
             ring = _call_converting_key_errors(self._desired_ring.install, key)
             is_already_gossiped = key in self._stored.document.carried
             if not is_already_gossiped:
-                return self._plan_store_and_activate_keys(self._issue_key_document(ring, key_to_send=key), new_key_id)
+                return self._plan_store_and_activate_keys(
+                    self._create_next_signed_key_list(ring, key_to_send=key), new_key_id
+                )
         elif key not in self._desired_ring.keys:
             return self._plan_install_on_this_node(key)
         # The key is already installed, so nothing changes.
@@ -408,8 +411,8 @@ class KeyManager:
         stored = self._stored
         new_key_id = key_id(key)
         own_keys = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
-        # Raise if the keys on this machine would exceed the size of a key ring. Keys received by gossip are not
-        # counted, because they are dropped first when the ring is full.
+        # Check that the keys on this machine fit into one key ring; `KeyRing.of` raises if not. Leave out the keys
+        # received by gossip, because a full ring drops those first.
         _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file_ring.keys, *own_keys))])
 
         ranks = {**stored.ranks, new_key_id: stored.rank_above_all_keys()}
@@ -434,10 +437,10 @@ class KeyManager:
             )
 
     def plan_rotate_key(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
-        """Returns a pending change that starts a key rotation, and yields the id of the key to rotate to.
+        """Implements `shoal keys rotate`: returns a pending change that starts or resumes a key rotation.
 
-        That key is either new (`new_key_text`) or already installed. If neither is given, the running rotation is
-        resumed.
+        The key to rotate to is either new (`new_key_text`) or already installed (`installed_key_id`). If neither is
+        given, the running rotation is resumed. The change's result is the id of that key.
 
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
@@ -451,6 +454,7 @@ class KeyManager:
                 raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
             return resume_running_rotation
 
+        # Allow only one rotation at a time, unless the requested key is trusted enough to override the running one.
         if not self._can_key_override_running_rotation(installed_key_id):
             if requested_id == running_target_id:
                 return resume_running_rotation
@@ -465,10 +469,10 @@ class KeyManager:
         return self._plan_start_of_key_rotation(requested_id, new_key)
 
     def _can_key_override_running_rotation(self, installed_key_id: str | None) -> bool:
-        """Returns True if the key is trusted more than the key that signed the cluster's current key list.
+        """Returns True if a rotation to this installed key may replace the key rotation that is already running.
 
-        An attacker may have started the running key rotation. The operator can replace it by installing a key by hand,
-        which makes that key the most trusted.
+        This lets an operator undo a rotation that an attacker started. The key must be more trusted than the key that
+        signed the cluster's current key list. Installing a new key by hand makes it the most trusted.
         """
         return (
             installed_key_id is not None and self._stored.trust_rank_of_key(installed_key_id) > self._stored.authority
@@ -482,11 +486,11 @@ class KeyManager:
         if new_key is None:
             # Call `use` only for its error, which it raises if the key is not installed.
             _call_converting_key_errors(self._desired_ring.use, target_id)
-            new_state = self._issue_key_document(self._desired_ring, target_id=target_id)
+            new_state = self._create_next_signed_key_list(self._desired_ring, target_id=target_id)
         else:
             self._refuse_if_key_was_removed(new_key)
             ring = _call_converting_key_errors(self._desired_ring.install, new_key)
-            new_state = self._issue_key_document(ring, key_to_send=new_key, target_id=target_id)
+            new_state = self._create_next_signed_key_list(ring, key_to_send=new_key, target_id=target_id)
         return self._plan_store_and_activate_keys(new_state, target_id)
 
     def plan_use_key(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
@@ -497,17 +501,17 @@ class KeyManager:
         ring = _call_converting_key_errors(self._desired_ring.use, new_key_id)
         if not force:
             lacking = self._installation_status_of_key(new_key_id).lacking
-            self._refuse_if_nodes_affected(
+            self._raise_error_listing_nodes_if_any(
                 lacking, f"do not have key {new_key_id} yet and would be cut off", "wait, or use --force"
             )
         if ring != self._desired_ring or self._cluster_encrypts_with_another_key(new_key_id):
-            return self._plan_store_and_activate_keys(self._issue_key_document(ring), None)
+            return self._plan_store_and_activate_keys(self._create_next_signed_key_list(ring), None)
         return PlannedChange(apply=lambda: None)
 
     def _cluster_encrypts_with_another_key(self, expected_key_id: str) -> bool:
-        """Returns True if the cluster's gossiped key list names another key than the given one for encryption.
+        """Returns True if the cluster's gossiped key list says to encrypt with a key other than the given one.
 
-        This can be True even if this node encrypts with the given key, because this node may lack the other key.
+        This node's own encryption key does not answer the question: if the node lacks the listed key, it uses another.
         """
         return self._stored.document.ids[:1] not in {(), (expected_key_id,)}
 
@@ -524,7 +528,7 @@ class KeyManager:
 
         is_already_removed = old_key_id not in self._desired_ring.ids and old_key_id in self._stored.removed
         if is_already_removed:
-            # All that is left to do is to end the grace period early, if the caller asks for that.
+            # The key has been removed before, but may still be in its grace period. With `now`, end that period.
             if now:
                 return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
@@ -548,7 +552,8 @@ class KeyManager:
 
         Raises Refused if a node that lacks the current encryption key would be cut off, unless `force` is set.
         """
-        # A key rotation may be running. Removing the key that it switches to cancels the rotation, and needs no check.
+        # Removing the new key of a running rotation is how an operator cancels the rotation. In that case, skip the
+        # check that no node would be cut off.
         rotation_key_id = self._stored.document.target
         cancels_rotation = old_key_id == rotation_key_id
         if not force and not cancels_rotation:
@@ -557,7 +562,7 @@ class KeyManager:
         completes_rotation = remaining_keys.ids == (rotation_key_id,)
         if cancels_rotation or completes_rotation:
             rotation_key_id = ""
-        new_state = self._issue_key_document(
+        new_state = self._create_next_signed_key_list(
             remaining_keys, id_to_remove=old_key_id, target_id=rotation_key_id, skip_grace_period=now
         )
         return self._plan_store_and_activate_keys(new_state, None)
@@ -565,24 +570,24 @@ class KeyManager:
     def _refuse_if_any_node_lacks_key(self, required_key_id: str) -> None:
         """Raises Refused if a living member lacks the key, or if a node that is down or has left lacks it."""
         key = self._installation_status_of_key(required_key_id)
-        self._refuse_if_nodes_affected(
+        self._raise_error_listing_nodes_if_any(
             key.lacking, f"do not have key {key.id} yet and would be cut off", "wait, or use --force"
         )
         hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
-        self._refuse_if_nodes_affected(
+        self._raise_error_listing_nodes_if_any(
             key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
     def _installation_status_of_key(self, wanted_key_id: str) -> KeyInstallationStatus:
         return next(key_coverage for key_coverage in self.key_distribution().keys if key_coverage.id == wanted_key_id)
 
-    def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
+    def _raise_error_listing_nodes_if_any(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
         """Raises Refused, with the names of the nodes and their problem, unless the list of nodes is empty."""
         if node_ids:
             names = join_truncated([*map(self.name_of, node_ids[:_MAX_NAMES_IN_MESSAGE])], len(node_ids))
             raise Refused(f"{len(node_ids)} of the nodes {problem}: {names}", hint=hint)
 
-    def _issue_key_document(
+    def _create_next_signed_key_list(
         self,
         ring: KeyRing,
         *,
@@ -593,8 +598,10 @@ class KeyManager:
     ) -> StoredKeys:
         """Creates and signs the next version of the cluster's key list. Returns this node's key state with that list.
 
-        The list names every key of `ring` by id. It also carries the secrets that the previous list carried, plus
-        `key_to_send`. `target_id` is the id of the key to rotate to; None keeps the running rotation.
+        The list has the id of every key in `ring`. It includes a key's secret only for `key_to_send`, and for the keys
+        whose secrets the previous list included.
+
+        `target_id` is the id of the key to rotate to. If it is None, any running rotation continues.
         """
         previous = self._stored.document
         sent_keys = (*previous.carried, key_to_send) if key_to_send else previous.carried
@@ -615,8 +622,8 @@ class KeyManager:
     def _plan_store_and_activate_keys(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
         """Returns a pending change that writes the keys to disk, starts using them, and yields `result`.
 
-        Use this for an operator's command, which must fail if the write fails. Keys from other members take another
-        path, because they are adopted even after a failed write.
+        If the write fails, the change fails. That suits an operator's command. Do not use this for keys received by
+        gossip, which must be adopted even if the disk is full.
         """
 
         def apply() -> _Result:

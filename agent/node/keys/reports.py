@@ -16,12 +16,12 @@ from .authority import TrustedEpochTracker
 from .coverage import KeyIdsByNode
 from .document import EPOCH_LIMIT, KeyDocument, KeyReport
 
-# The cache of members' decoded key reports is purged of former members whenever it has doubled in size. This many extra
-# entries are allowed on top of that.
+# Slack for the cache of the members' key reports. Former members are evicted when the cache reaches twice its size
+# after the last eviction, plus this many entries.
 _SPARE_CACHE_ENTRIES = 64
 
 _MessageVersion = tuple[int, int, bytes]
-"""Identifies one version of a member's gossiped message: (id of the agent's run, version number, digest)."""
+"""A cache key for one version of a member's gossiped message: (id of the agent's run, version number, digest)."""
 
 
 class MemberKeyReports:
@@ -87,7 +87,10 @@ class MemberKeyReports:
                 yield member, report
 
     def handle_key_report(self, member: Member) -> KeyDocument | None:
-        """Handles a member's newly gossiped key ids. Returns the cluster's key list if the member attached it."""
+        """Reads the message in which a member has just gossiped its key ids. Returns the attached key list, if any.
+
+        If the member is a seed node, also remembers which version of the cluster's key list it reported first.
+        """
         report = self.report_of(member)
         self._epoch_tracker.record_first_seed_epochs(self._key_list_versions_by_address(self.seeds(), (member,)))
         return None if report is None else report.document
@@ -95,8 +98,8 @@ class MemberKeyReports:
     def trusted_epochs(self, *, count_as_check: bool = False) -> list[int]:
         """Returns the version numbers (epochs) of the cluster's key list that a new node can consider plausible.
 
-        A version can become plausible if peers keep reporting it over many periodic checks. Set `count_as_check` if
-        this call is one of those checks.
+        One way for a version to become plausible is that peers report it in many polls in a row. The periodic poll
+        passes `count_as_check=True`. Other callers leave it False, so that they do not advance that count.
         """
         living_members = [member for member in self._members() if member.state.is_living]
         epochs_by_seed = self._key_list_versions_by_address(self.seeds(), living_members)
@@ -110,10 +113,10 @@ class MemberKeyReports:
     def _key_list_versions_by_address(
         self, addresses: Collection[Address], members: Iterable[Member]
     ) -> dict[Address, int]:
-        """Maps each address to the version (epoch) of the cluster's key list that is reported from there.
+        """Returns, for each of `addresses`, the version of the cluster's key list that the member there reports.
 
-        One forged packet can invent hundreds of node ids, which are declared dead only slowly. So each address gets
-        only one vote. If several members share an address, their lowest version counts.
+        The result is used as a vote, with one vote per address and not per node id. That defeats a Sybil attack, in
+        which one forged packet invents hundreds of members. If members share an address, their lowest version counts.
         """
         epochs: dict[Address, int] = {}
         for member in members:
@@ -164,7 +167,7 @@ class MemberKeyReports:
             report = self.report_of(member)
             reported_ids = () if report is None else report.ids
             key_ids = local_key_ids if member.node_id == local_node_id else reported_ids
-            # The member list is more recent than the saved keys of former members, so discard any saved entry.
+            # If this member also has a saved entry from when it was absent, discard that entry, because it is older.
             absent.pop(member.node_id, None)
             if member.state.is_living:
                 living[member.node_id] = key_ids

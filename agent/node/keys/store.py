@@ -52,7 +52,7 @@ class StoredKeys:
     def is_key_removed_cluster_wide(self, id_of_key: str) -> bool:
         """Returns True if the key is marked as removed both on this node and in the cluster's current key list.
 
-        Both are checked because this node may have applied a removal that never reached any other node.
+        This node's own mark is not enough, because a removal that was made here may never have reached the other nodes.
         """
         return id_of_key in self.removed and id_of_key in self.document.removed
 
@@ -67,13 +67,14 @@ class StoredKeys:
         """
         document = self.document
         return {
-            # These entries hold the cluster's gossiped key list: its version, its author and its content.
+            # These entries hold the cluster's gossiped key list. "carried" has the secret keys that were sent with the
+            # list, and "target" is the id of the new key of a running rotation.
             "epoch": document.epoch,
             "issuer": document.issuer.hex(),
             "ids": list(document.ids),
-            "carried": [b64encode(key).decode() for key in document.carried],  # the secrets sent with the list
+            "carried": [b64encode(key).decode() for key in document.carried],
             "removed": list(document.removed),
-            "target": document.target,  # the id of the key that a running rotation switches to
+            "target": document.target,
             # These entries hold the keys that were installed on this node by hand, and the ids in its key file.
             "own": [b64encode(key).decode() for key in self.own],
             "file": list(self.file),
@@ -84,7 +85,8 @@ class StoredKeys:
             # These entries say how far this node trusts each key, and how far it trusts the list's signing key.
             "ranks": dict(self.ranks),
             "authority": self.authority,
-            "gone": list(self.removed),  # the key removals that this node has accepted
+            # This entry has the ids of the keys whose removal this node has accepted.
+            "gone": list(self.removed),
         }
 
     def save(self, state: StateDirectory | None) -> None:
@@ -112,9 +114,8 @@ class StoredKeys:
         """
         document = _parse_stored_document(value) if value["epoch"] else KeyDocument()
         ranks = {str(id_): int(rank) for id_, rank in dict(value.get("ranks", {})).items()}
-        # The entry "gone" lists the key removals that this node has accepted. Old files lack it, so fall back to the
-        # removals in the cluster's key list. That list is only a fallback, because it may include removals that this
-        # node rejected.
+        # Read the ids of the keys whose removal this node has accepted ("gone"). Old files lack that entry. For them,
+        # use the removals in the cluster's key list, although this node may have rejected some of those.
         removed_ids = map(str, value.get("gone", document.removed))
         return cls(
             document=document,
@@ -201,8 +202,8 @@ def load_initial_keys(file_ring: KeyRing, state: StateDirectory | None) -> tuple
 def _state_after_key_file_change(file_ring: KeyRing, stored: StoredKeys) -> StoredKeys:
     """Returns a fresh key state in which the key file's new keys are trusted above all earlier keys."""
     old_ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks}
-    # Give the highest trust to the file's new keys. A previously known key may have leaked, so it gets that trust only
-    # if it is the file's only key.
+    # Trust the keys that are new in the key file above all others. Do not promote a key that was known before, because
+    # it may have leaked. The exception is a file with just one key, which is always promoted.
     promoted_ids = (id_ for id_ in file_ring.ids if id_ not in old_ranks or len(file_ring.ids) == 1)
     ranks = {**old_ranks, **dict.fromkeys(promoted_ids, stored.rank_above_all_keys())}
     removed_ids = tuple(id_ for id_ in stored.removed if id_ not in file_ring.ids)

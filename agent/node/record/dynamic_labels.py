@@ -28,8 +28,8 @@ log: Log = Log("shoal.detect")
 # much less than the other half.
 MAX_DYNAMIC_LABEL_BYTES = 8 * 1024
 _LABELS_FILE = "labels"
-# The key under which the labels file stores which uid set each label. The key is not a valid label name, so older
-# agents skip the entry with a warning.
+# A special key in the stored labels file. Its value maps each label to the uid that set it. The key is not a valid
+# label name, so older agents skip the entry with a warning.
 _USERS_KEY = ":users"
 
 
@@ -101,11 +101,11 @@ class DynamicLabels:
     def without_forbidden_overrides(
         self, protected_keys: Collection[str], may_override: Callable[[int], bool]
     ) -> DynamicLabels:
-        """Returns a copy without the run-time labels that their users were not allowed to set, and logs those labels.
+        """Returns a copy without the run-time labels that override a protected label without permission, and logs them.
 
-        `protected_keys` holds the label keys that detection or the configuration defines. Only a user for whose uid
-        `may_override` returns True may override them. Another user's label is dropped even if it was set before the key
-        was configured.
+        For example, Alice sets the label `rack`, and later the operator defines `rack` in the configuration. Her label
+        is then dropped, unless `may_override` returns True for her uid. `protected_keys` holds the label keys that
+        detection or the configuration defines.
         """
         forbidden_keys = [
             key for key in self.values if key in protected_keys and not may_override(self.users.get(key, UNKNOWN_USER))

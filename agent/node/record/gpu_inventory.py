@@ -28,16 +28,16 @@ from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.values import CapValue
 from ..gpus import GpuDevice
 
-# A driver error may be transient. So a GPU that is missing because of such an error stays in service until it has been
-# missing for both this many scans and this many seconds. The time is needed too, because claims and `shoal doctor`
-# trigger extra scans in quick succession.
+# The thresholds for taking a GPU out of service after a driver error, which may be transient. The GPU must have been
+# missing for both this many scans and this many seconds. Counting scans alone would be too quick, because claims and
+# `shoal doctor` trigger extra scans.
 SCANS_TO_CONFIRM_LOSS = 3
 SECONDS_TO_CONFIRM_LOSS = 15.0
-# A GPU that has dropped out twice must keep responding for this many seconds before it gets new work. The time doubles
-# with each further dropout.
+# The initial backoff for a flapping GPU. After its second dropout, a GPU must keep responding for this many seconds
+# before it gets new work. The time doubles with each further dropout.
 PROBATION_SECONDS = 120.0
-# Once a GPU has kept responding for this many seconds, its earlier dropouts are forgotten, and it gets work again. A
-# GPU that stays missing for this long is forgotten altogether, unless its driver reports a fault.
+# The seconds after which a GPU's dropouts are forgotten. A GPU that has responded for this long gets work again. A GPU
+# that has been missing for this long is removed from the inventory, unless its driver reports a fault.
 FORGET_LOSS_SECONDS = 3600.0
 
 # The GPU attributes that a scan can fail to read. Such an attribute keeps its earlier value, so that a failed read does
@@ -79,34 +79,38 @@ class _KnownGpu:
     def updated_as_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
         """Returns this GPU's history, updated after a scan has found the GPU.
 
-        A GPU that has dropped out at least twice must keep responding for a while before it is advertised again.
-        `skip_probation` skips that wait by forgetting the dropouts. It also clears the GPU's link speeds, so that they
-        are read again.
+        A GPU that has dropped out at least twice is flapping. It must keep responding for a probation period before it
+        is advertised again. `skip_probation` ends that period by forgetting the dropouts.
         """
         # Fill in the attributes that this scan could not read from the previous scan.
         earlier_values = {
             name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None
         }
-        # CUDA_VISIBLE_DEVICES can select GPUs by index, and indexes may shift between scans. So keep the first scan's
-        # decision on whether that variable allows this GPU.
+        # Keep the first scan's verdict on whether the agent's CUDA_VISIBLE_DEVICES allows this GPU. The variable may
+        # name GPUs by index, and indexes can shift between scans.
         gpu = attrs.evolve(gpu, **earlier_values, is_allowed=self.gpu.is_allowed)
         if skip_probation:
+            # Also forget the GPU's link speeds, so that they are read again.
             gpu = attrs.evolve(gpu, links=None)
 
         responding_since = now if self.misses else self.since
         responding_for = now - responding_since
         losses = 0 if skip_probation or responding_for >= FORGET_LOSS_SECONDS else self.losses
-        # A GPU that has dropped out twice must keep responding for a while before it is advertised again. The wait
-        # doubles with each further dropout.
+        # Apply exponential backoff to a flapping GPU: from its second dropout on, it must keep responding for longer
+        # and longer before it is advertised again.
         is_listed = self.is_listed or losses < 2 or responding_for >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
             self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
         )
 
     def updated_as_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
-        """Returns this GPU's history after a scan has missed the GPU. `fault` is the driver's error, if any.
+        """Returns this GPU's history, updated after a scan has failed to find the GPU.
 
-        `is_planned` means that the GPU was reconfigured on purpose, which does not count as a loss.
+        The GPU is taken out of service. But if `fault`, the driver's error, may be transient, that happens only after
+        the GPU has been missing for a while.
+
+        `is_planned` means that an operator reconfigured the GPU on purpose. That is not counted as a dropout
+        (`losses`).
         """
         missing_since = self.since if self.misses else now
         entry = attrs.evolve(self, misses=self.misses + 1, since=missing_since)
@@ -115,8 +119,10 @@ class _KnownGpu:
         if may_be_transient and is_unconfirmed:
             return entry
 
+        # Stop advertising the GPU. Count the dropout once, so that a flapping GPU can be recognized.
         is_new_loss = self.is_listed and not is_planned
-        # If the driver merely cannot be queried (SILENT), jobs may still be running, so the GPU does not count as gone.
+        # Marking a GPU as gone revokes its claims. Do not do that if the driver merely cannot be queried (SILENT),
+        # because jobs may still be running on the GPU.
         is_gone = self.is_gone or fault is not Fault.SILENT
         return attrs.evolve(entry, losses=self.losses + int(is_new_loss), is_listed=False, is_gone=is_gone)
 
@@ -162,7 +168,7 @@ class _KnownGpu:
         )
         return GpuDevice(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address,
+            selector=_format_gpu_for_visible_devices_env_var(gpu), used_mb=gpu.used_mb, address=gpu.address,
             machine_vendors=machine_vendors, cuda_number=None if self.misses else gpu.cuda_number,
             links=gpu.links or (), condition=_VERSION_MISMATCH_CONDITION if has_version_mismatch else gpu.condition,
             own_mb=gpu.own_mb,
@@ -235,8 +241,8 @@ class GpuInventory:
     def is_gone(self, identity: str) -> bool:
         """Returns True if the GPU with this identity has disappeared, so that no job can still be running on it.
 
-        A GPU that this inventory has never seen normally counts as gone. The exception is a last scan with a driver
-        error, because the error may be hiding the GPU.
+        If the inventory does not know the GPU at all, the GPU counts as gone too. However, it does not if the last scan
+        had a driver error that may be hiding GPUs.
         """
         entry = next((entry for entry in self._entries if entry.identity == identity), None)
         if entry is not None:
@@ -254,18 +260,18 @@ class GpuInventory:
         `skip_probation` is set when an operator asked for the scan. GPUs that failed repeatedly then get work again at
         once.
         """
-        entries, unknown_gpus = self._update_known_gpus(scan, now, skip_probation=skip_probation)
-        entries += _entries_for_new_gpus(unknown_gpus, entries, scan, now)
+        entries, unknown_gpus = self._match_known_gpus_against_scan(scan, now, skip_probation=skip_probation)
+        entries += _start_tracking_newly_detected_gpus(unknown_gpus, entries, scan, now)
 
         count_label = scan.labels.get("gpu_physical_count")
         nvidia_card_count = count_label if type(count_label) is int else 0
-        inventory = GpuInventory(_assign_gpu_numbers(entries, nvidia_card_count), scan, scan.labels)
+        inventory = GpuInventory(_assign_unique_gpu_indexes(entries, nvidia_card_count), scan, scan.labels)
         if inventory.has_unconfirmed_loss:
             # A GPU is missing because of a driver error that may be transient. Keep the earlier GPU labels for now.
             return attrs.evolve(inventory, labels={**self.labels, **scan.labels})
         return inventory
 
-    def _update_known_gpus(
+    def _match_known_gpus_against_scan(
         self, scan: GpuLook, now: float, *, skip_probation: bool
     ) -> tuple[list[_KnownGpu], list[DetectedGpu]]:
         """Marks each known GPU as found or missing in the scan, and forgets GPUs that have long been missing.
@@ -274,8 +280,8 @@ class GpuInventory:
         """
         unmatched = list(scan.gpus)
         entries: list[_KnownGpu] = []
-        # A GPU without a UUID is matched by its location on the bus, so it also matches a removed GPU that once sat
-        # there. To avoid that mix-up, let the GPUs that are in service match first.
+        # Match the GPUs that are in service first. A GPU without a UUID is matched by its bus location, so it could
+        # otherwise be mistaken for a removed GPU that once sat in the same slot.
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
             gpu = next(filter(entry.is_same_gpu, unmatched), None)
             if gpu is not None:
@@ -300,20 +306,20 @@ class GpuInventory:
         )
 
 
-def _entries_for_new_gpus(
+def _start_tracking_newly_detected_gpus(
     unknown_gpus: Sequence[DetectedGpu], known_gpus: Sequence[_KnownGpu], scan: GpuLook, now: float
 ) -> list[_KnownGpu]:
     """Returns an inventory entry for each GPU that a scan has found for the first time.
 
-    If the driver fails to list a card's partitions, the card looks like a new, whole GPU. So a card that has both a
-    driver error and missing partitions is skipped.
+    If the driver fails to list the partitions (such as MIG slices) of a known card, that card looks like a new, whole
+    GPU. To avoid adding it, a GPU is skipped if it has a driver error and its card's known partitions are missing.
     """
     cards_with_missing_gpus = {entry.gpu.card for entry in known_gpus if entry.misses and not entry.is_gone}
     new_gpus = [gpu for gpu in unknown_gpus if gpu.card not in cards_with_missing_gpus or scan.fault_of(gpu) is None]
     return [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new_gpus]
 
 
-def _visible_devices_selector(gpu: DetectedGpu) -> str:
+def _format_gpu_for_visible_devices_env_var(gpu: DetectedGpu) -> str:
     """Returns the text that selects this GPU in a variable such as CUDA_VISIBLE_DEVICES: its UUID or its index.
 
     CUDA parses a text without the prefix `GPU-` or `MIG-` as a number. NVML on a Jetson reports a UUID without such a
@@ -357,8 +363,8 @@ def _update_or_forget_missing_gpu(
     if is_long_missing and not fault_message:
         return None
 
-    # The GPU may have been a partition of a card. If that card is still present and has no error, assume that an
-    # operator reconfigured it on purpose.
+    # A partition, such as a MIG slice, disappears when an operator repartitions its card. Assume that this happened if
+    # the card is still present and has no error.
     is_planned = fault is None and any(gpu.card == entry.gpu.card for gpu in scan.gpus)
     # A GPU that vanished without any error counts as faulty. But if an operator asked for this scan, assume that the
     # GPU was removed on purpose.
@@ -367,7 +373,7 @@ def _update_or_forget_missing_gpu(
     return attrs.evolve(entry.updated_as_missing(fault, now, is_planned=is_planned), loss=fault_message)
 
 
-def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
+def _assign_unique_gpu_indexes(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
     """Gives each usable GPU an index that is unique on this node. A GPU keeps its index until it is gone.
 
     Integrated GPUs get no index if the machine has a discrete GPU, even while the discrete GPU is out of service. Work
@@ -388,8 +394,8 @@ def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) ->
     # First, let each GPU keep the index that it already has.
     for entry in usable:
         assign_first_free_number(entry, [entry.number])
-    # Then give each GPU the index that its driver uses, but only for one vendor: NVIDIA if present, or else the first
-    # GPU's. The partitions of a card share the driver's index, so only the first partition gets it.
+    # Then give the main vendor's GPUs the same index that their driver uses. The main vendor is NVIDIA if present, or
+    # else the first GPU's vendor. If partitions of one card share a driver index, the first one gets it.
     for entry in usable:
         main_vendor = "nvidia" if nvidia_card_count else usable[0].gpu.vendor
         if entry.gpu.vendor == main_vendor:

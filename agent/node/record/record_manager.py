@@ -41,8 +41,8 @@ from .layers import RecordLayers, ReloadChanges
 
 log: Log = Log("shoal.detect")
 
-# Maximum seconds that startup waits for a hardware detection that runs the operator's hook programs. A detection
-# without hooks takes about a third of this time.
+# The timeout in seconds for hardware detection at startup, if the operator has installed hook programs. After it,
+# detection is repeated without the hooks, which takes about a third of this time.
 HOOK_TIMEOUT_SECONDS = 1.0
 # Seconds between two measurements of free disk space.
 DISK_SECONDS = 30.0
@@ -74,7 +74,9 @@ class NodeRecordManager:
         self._layers = RecordLayers(detect, configured, DynamicLabels.load(state))
         """The detected, configured and run-time labels, and the detected devices."""
         self.label_changes: ChangeQueue = ChangeQueue()
-        """Runs label changes and configuration reloads one at a time. A reload can change who may set a label."""
+        """A queue that serializes label changes and configuration reloads, since a reload can change who may set a
+        label.
+        """
         self.disks: Mapping[str, DiskSpace] = {}
         """The latest disk space measurement for the state directory and for each configured path."""
 
@@ -93,13 +95,14 @@ class NodeRecordManager:
 
         # The agent replaces the following defaults after construction.
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
-        """Returns the clock reading to gossip with the labels, or None before the node's load was first sampled."""
+        """A callback that reads the node's clocks for gossip. It returns None until the node's load is first sampled.
+        """
         self.reserved_gpus: Sequence[int | str] = ()
         """The GPUs that the setting `reserve.gpus` takes out of service. Their faults cause no warning."""
         self.may_override: Callable[[int], bool] = lambda _uid: True
         """Returns True if the user with the given uid may override detected and configured labels."""
         self.on_slow_driver: Callable[[], None] = lambda: None
-        """Called after each update of the labels or devices, as long as the label `gpu_driver_slow` is detected."""
+        """A callback for warning about a slow GPU driver. While the driver is slow, it runs after each update."""
         self.on_gpus_changed: Callable[[], None] = lambda: None
         """Called when the list of GPUs or their used memory changes, or when a GPU is found to be gone or back."""
 
@@ -146,7 +149,7 @@ class NodeRecordManager:
         """
         if not await self._gpu_poller.wait_for_measurement():
             inventory = self._layers.inventory.without_exited_processes(lambda pid: Path(f"/proc/{pid}").exists())
-            self._set_current_layers(attrs.evolve(self._layers, inventory=inventory))
+            self._set_labels_and_devices(attrs.evolve(self._layers, inventory=inventory))
 
     @property
     def has_recent_gpu_measurement(self) -> bool:
@@ -228,7 +231,7 @@ class NodeRecordManager:
 
         old_layers = self._layers
         new_layers = old_layers.with_detection(hardware, trio.current_time())
-        self._set_current_layers(new_layers.without_forbidden_overrides(self.may_override))
+        self._set_labels_and_devices(new_layers.without_forbidden_overrides(self.may_override))
         # A run-time label is dropped if it overrides a detected or configured label without permission. If any was
         # dropped, save the remaining labels.
         if self._layers.dynamic is not old_layers.dynamic:
@@ -264,25 +267,25 @@ class NodeRecordManager:
         layers = layers.with_detection(hardware, trio.current_time()).without_forbidden_overrides(self.may_override)
         layers.check_size_of_configured_labels()
         if before.omitted:
-            layers = self._publish_within_size_limit(layers, already_published=before)
+            layers = self._gossip_dropping_labels_to_fit(layers, already_published=before)
         elif layers.differs_from(before):
             self._publish(layers)
-        self._set_current_layers(layers)
+        self._set_labels_and_devices(layers)
         return before, layers
 
     async def _store_dynamic_labels(self) -> None:
-        """Writes the run-time labels to disk, after some were dropped for overriding a detected or configured label.
+        """Saves the run-time labels to disk. Call this after dropping labels that their users were not allowed to set.
 
         A failed write is ignored, because the next start would drop the same labels again.
         """
 
         def plan() -> PlannedChange[None]:
-            return PlannedChange(store=self._make_label_writer(self._layers.dynamic), apply=lambda: None)
+            return PlannedChange(store=self._make_callback_to_save_labels(self._layers.dynamic), apply=lambda: None)
 
         with contextlib.suppress(ShoalError):
             await self.label_changes.execute(plan)
 
-    def _set_current_layers(self, layers: RecordLayers) -> None:
+    def _set_labels_and_devices(self, layers: RecordLayers) -> None:
         """Makes `layers` this node's current labels and devices, logs new problems, and notifies listeners."""
         before = self._layers
         self._layers = layers
@@ -290,7 +293,7 @@ class NodeRecordManager:
         self._log_undetected_gpus()
         if "gpu_driver_slow" in self.detected_labels:
             self.on_slow_driver()
-        _log_withdrawn_gpus(before, layers)
+        _log_gpus_taken_out_of_service(before, layers)
         if before.gpus != layers.gpus or not before.inventory.has_same_gone_gpus_as(layers.inventory):
             self.on_gpus_changed()
 
@@ -322,7 +325,7 @@ class NodeRecordManager:
                 changes = ReloadChanges.between(before.record, hardware.record)
                 if changes.changed_label_keys:
                     log.info("detect.resized", labels=changes.changed_label_keys)
-                self._publish_and_set_layers(attrs.evolve(self._layers, hardware=hardware))
+                self._gossip_and_set_labels_and_devices(attrs.evolve(self._layers, hardware=hardware))
 
     async def scan_gpus(self) -> None:
         """Searches the machine for GPUs again, and gossips any changes."""
@@ -339,7 +342,7 @@ class NodeRecordManager:
                     return
             scan = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
             inventory = self._layers.inventory.with_scan_result(scan, trio.current_time())
-            self._publish_and_set_layers(self._layers.with_inventory(inventory))
+            self._gossip_and_set_labels_and_devices(self._layers.with_inventory(inventory))
 
     @property
     def only_for(self) -> str:
@@ -352,14 +355,14 @@ class NodeRecordManager:
         `node.only_for`.
         """
         if key != self._layers.only_for or not same_type_and_value(value, self._layers.only_for_value):
-            self._publish_and_set_layers(attrs.evolve(self._layers, only_for=key, only_for_value=value))
+            self._gossip_and_set_labels_and_devices(attrs.evolve(self._layers, only_for=key, only_for_value=value))
 
-    def _publish_and_set_layers(self, layers: RecordLayers) -> None:
+    def _gossip_and_set_labels_and_devices(self, layers: RecordLayers) -> None:
         """Makes `layers` the current state, and gossips any change. Labels that exceed the size limit are left out."""
         if layers.differs_from(self._layers):
             with _log_and_suppress_publish_errors():
-                layers = self._publish_within_size_limit(layers)
-        self._set_current_layers(layers)
+                layers = self._gossip_dropping_labels_to_fit(layers)
+        self._set_labels_and_devices(layers)
 
     async def _measure_gpus(self) -> bool:
         """Updates the memory use and health of the known GPUs.
@@ -372,7 +375,7 @@ class NodeRecordManager:
             return False
         inventory = self._layers.inventory.with_measurements(measured)
         if inventory != self._layers.inventory:
-            self._set_current_layers(attrs.evolve(self._layers, inventory=inventory))
+            self._set_labels_and_devices(attrs.evolve(self._layers, inventory=inventory))
         return True
 
     async def measure_disks(self) -> None:
@@ -391,7 +394,8 @@ class NodeRecordManager:
     def _log_undetected_gpus(self) -> None:
         """Logs a warning if an operator's labels advertise GPUs that were not detected, and so cannot be claimed.
 
-        Such labels may be intentional, so the warning is not added to the `warnings` property.
+        An example is `gpu_count=4` on a machine with two GPUs. That may be intentional, so it is only logged, and does
+        not appear among the node's standing `warnings`.
         """
         keys = self._layers.labels_of_undetected_gpus
         if keys and keys != self._logged_gpu_labels:
@@ -408,7 +412,7 @@ class NodeRecordManager:
         Raises Refused if the configured labels alone are too large.
         """
         self._layers.check_size_of_configured_labels()
-        self._set_current_layers(self._publish_within_size_limit(self._layers))
+        self._set_labels_and_devices(self._gossip_dropping_labels_to_fit(self._layers))
 
     def publish(self) -> None:
         """Gossips this node's labels and devices. Raises Refused if they exceed the size limit."""
@@ -420,11 +424,11 @@ class NodeRecordManager:
         if reading is None:
             return
         if self._published_clock is None or not self._published_clock.has_same_clock_offsets(reading):
-            # The clock reading shares a size-limited message with the labels, and the new reading may be a few bytes
-            # longer. So allow labels to be dropped.
+            # Use the variant that may drop labels. The labels and the clock reading share one size-limited message, and
+            # the new reading may be a few bytes longer than the old.
             self.publish_trimmed_record()
 
-    def _publish_within_size_limit(
+    def _gossip_dropping_labels_to_fit(
         self, layers: RecordLayers, already_published: RecordLayers | None = None
     ) -> RecordLayers:
         """Gossips the labels and devices, and drops labels one by one until the message fits the size limit.
@@ -477,7 +481,8 @@ class NodeRecordManager:
         dynamic = self._layers.dynamic.with_labels(labels, uid)
         self._check_record_size_with_labels(dynamic)
         return PlannedChange(
-            store=self._make_label_writer(dynamic), apply=partial(self._publish_and_set_dynamic_labels, dynamic)
+            store=self._make_callback_to_save_labels(dynamic),
+            apply=partial(self._publish_and_set_dynamic_labels, dynamic),
         )
 
     def plan_unset_labels(self, keys: Sequence[str]) -> PlannedChange[Sequence[str]]:
@@ -504,7 +509,7 @@ class NodeRecordManager:
             self._publish_and_set_dynamic_labels(remaining_labels)
             return removed_keys
 
-        return PlannedChange(store=self._make_label_writer(remaining_labels), apply=apply_removal)
+        return PlannedChange(store=self._make_callback_to_save_labels(remaining_labels), apply=apply_removal)
 
     def _check_record_size_with_labels(self, dynamic_labels: DynamicLabels) -> None:
         """Raises Refused if the node's gossiped labels would exceed the size limit with these run-time labels.
@@ -514,7 +519,7 @@ class NodeRecordManager:
         if not self._layers.omitted:
             self._encode_record(attrs.evolve(self._layers, dynamic=dynamic_labels), self.read_clock())
 
-    def _make_label_writer(self, dynamic_labels: DynamicLabels) -> Callable[[], None] | None:
+    def _make_callback_to_save_labels(self, dynamic_labels: DynamicLabels) -> Callable[[], None] | None:
         if self._state is None:
             return None
         return partial(dynamic_labels.save, self._state)
@@ -524,8 +529,8 @@ class NodeRecordManager:
         # have changed while the labels were written to disk.
         layers = attrs.evolve(self._layers, dynamic=dynamic_labels)
         with _log_and_suppress_publish_errors():
-            layers = self._publish_within_size_limit(layers)
-        self._set_current_layers(layers)
+            layers = self._gossip_dropping_labels_to_fit(layers)
+        self._set_labels_and_devices(layers)
 
     def _hint_for_removing_label(self, label_key: str) -> str:
         if label_key in self._layers.configured:
@@ -542,7 +547,7 @@ def _has_hook_programs(config: DetectConfig) -> bool:
         return False
 
 
-def _log_withdrawn_gpus(before: RecordLayers, after: RecordLayers) -> None:
+def _log_gpus_taken_out_of_service(before: RecordLayers, after: RecordLayers) -> None:
     """Logs a warning for each GPU that this node has stopped advertising to other nodes."""
     old_gpus = before.inventory.advertised_gpus
     new_gpus = after.inventory.advertised_gpus

@@ -53,7 +53,7 @@ class ChangeQueue:
 
     def __init__(self) -> None:
         self._fifo_lock = trio.StrictFIFOLock()
-        self._running_change: _RunningChange[Any] | None = None
+        self._running_change: _StateChangeInProgress[Any] | None = None
         """The change that has been validated, but is not yet both written to disk and applied in memory."""
 
     @trio.lowlevel.enable_ki_protection
@@ -65,7 +65,7 @@ class ChangeQueue:
         with trio.CancelScope(shield=True):
             async with self._fifo_lock:
                 planned = plan()
-                change = _RunningChange(planned)
+                change = _StateChangeInProgress(planned)
                 self._running_change = change
                 if planned.store is not None:
                     await write_in_thread(change.store)
@@ -78,7 +78,7 @@ class ChangeQueue:
         A change that is already in progress is finished first. The event loop is blocked during the writes.
         """
         self._finish_running_change()
-        change = _RunningChange(plan())
+        change = _StateChangeInProgress(plan())
         change.finish()
         return change.result()
 
@@ -96,11 +96,11 @@ class ChangeQueue:
             change.finish()
 
 
-class _RunningChange(Generic[Result]):
-    """Tracks one change while it is written to disk and applied in memory.
+class _StateChangeInProgress(Generic[Result]):
+    """Tracks one state change while it is written to disk and applied in memory.
 
-    Another caller may finish the change. So an error is saved, and `result` raises it to the caller who requested the
-    change.
+    A blocking caller may finish a change that another task has started. Errors must still reach the task that started
+    it, so they are saved here, and the method `result` raises them.
     """
 
     def __init__(self, planned: PlannedChange[Result]) -> None:

@@ -97,19 +97,18 @@ class StateDirectory:
         self._names_missing_at_load: set[str] = set()
         """The names of the state files that did not exist when the agent tried to load them.
 
-        If such a file appears later, it is on a disk that was mounted late. A retried write must not overwrite it.
+        Such a file can appear later, when a disk is mounted on the directory. This set keeps a retried write from
+        overwriting it.
         """
         self._change_logs: dict[str, ChangeLog] = {}
 
         self._lock: int | None = None
         """The file descriptor whose `flock` keeps other agents out of the directory, or None if not yet locked."""
         self._file_locks: dict[str, threading.RLock] = {}
-        """One lock per state file, held while that file is written.
+        """One lock per state file, so that a slow fsync of one file does not delay the writes to other files.
 
-        With a single lock, a slow fsync of one file would delay the writes to all other files.
-
-        When the agent is embedded in a program, a signal handler may start a write in the middle of another write. To
-        avoid a deadlock, the locks are re-entrant, and a normal write takes only the lock of its own file.
+        The locks are re-entrant, because a signal handler of a program that embeds the agent may start a write in the
+        middle of another write. To avoid a deadlock in that case, a normal write also takes no lock but its own file's.
         """
         self._creation_lock = threading.RLock()
         """Held while a write creates and locks the state directory, if that failed at startup."""
@@ -172,8 +171,8 @@ class StateDirectory:
         try:
             document = json.loads(content)
             if document["sum"] == _checksum(document["value"]):
-                # Rewrite a file that other users could access. The new file is private even if chmod failed on the old
-                # file.
+                # If other users could access the file, queue a rewrite. That replaces it with a private file, even if
+                # chmod has failed on it.
                 if name in self.exposed_names:
                     self.queue_for_retry(name, document["value"])
                 return document["value"]
@@ -217,7 +216,7 @@ class StateDirectory:
         Raises:
             StateUnusable: the write failed.
         """
-        with self._file_lock(name):
+        with self._get_thread_lock_for_file(name):
             try:
                 # Create and lock the state directory now, if that failed at startup.
                 if self._lock is None:
@@ -230,11 +229,11 @@ class StateDirectory:
             except OSError as error:
                 raise self._record_write_failure(name, error.strerror or str(error), error.errno) from error
 
-            # The write succeeded, so this file's queued retry and earlier error are obsolete. So is any error from
-            # locking the directory.
             self.write_counts[True] += 1
+            # The write succeeded, so clear the recorded errors for this file and for locking the directory.
             self.write_errors.pop(name, None)
             self.write_errors.pop("lock", None)
+            # Cancel any queued retry for this file, because it would write an older value.
             self._queued_writes.pop(name, None)
             self._names_missing_at_load.discard(name)
 
@@ -245,7 +244,7 @@ class StateDirectory:
         except StateUnusable:
             self.queue_for_retry(name, value)
 
-    def _file_lock(self, name: str) -> threading.RLock:
+    def _get_thread_lock_for_file(self, name: str) -> threading.RLock:
         # Use `setdefault` because it is atomic, so all threads get the same lock for a name.
         return self._file_locks.setdefault(name, threading.RLock())
 
@@ -314,7 +313,7 @@ class StateDirectory:
 
     def queue_for_retry(self, name: str, value: Any) -> None:
         """Queues a value to be written to the state file `name` later. It replaces any value queued for that file."""
-        with self._file_lock(name):
+        with self._get_thread_lock_for_file(name):
             self._queued_writes[name] = value
 
     @trio.lowlevel.enable_ki_protection
@@ -342,8 +341,8 @@ class StateDirectory:
         for name in self._queued_writes.copy():
             self._retry_write(name)
 
-        # Some callers do not queue a failed write, so no retry ever clears its error. Write a test file, and clear
-        # those errors if the disk works again.
+        # Errors may remain for writes that were never queued for a retry. To find out whether those errors are stale,
+        # write a test file, and clear them if that succeeds.
         earlier_errors = self.write_errors.copy()
         if not earlier_errors or self._queued_writes:
             return
@@ -351,7 +350,7 @@ class StateDirectory:
         if test_write_error:
             return
         for name in earlier_errors:
-            with self._file_lock(name):
+            with self._get_thread_lock_for_file(name):
                 # Keep the error if another write to this file has failed and been queued since the test write.
                 if name not in self._queued_writes:
                     self.write_errors.pop(name, None)
@@ -363,10 +362,10 @@ class StateDirectory:
         overwritten, and the queued value is discarded.
         """
         file = self.file_path(name)
-        with self._file_lock(name), contextlib.suppress(StateUnusable):
+        with self._get_thread_lock_for_file(name), contextlib.suppress(StateUnusable):
             if name in self._queued_writes and name in self._names_missing_at_load and file.exists():
-                # Keep the file on the newly mounted disk, because it holds this node's real state. The next start will
-                # load it.
+                # The file has appeared since startup, so a disk was mounted late. It holds this node's real state,
+                # which the next start will load. Discard the queued value instead of overwriting the file.
                 del self._queued_writes[name]
                 self.write_errors.pop(name, None)
                 self.warnings.append(("state.mounted_late", {"file": str(file)}))
@@ -375,7 +374,7 @@ class StateDirectory:
 
     def try_test_write(self) -> str:
         """Writes and removes a test file. Returns the error message if the write failed, and otherwise ""."""
-        with self._file_lock(_TEST_FILE_NAME):
+        with self._get_thread_lock_for_file(_TEST_FILE_NAME):
             with contextlib.suppress(StateUnusable, OSError):
                 self.save(_TEST_FILE_NAME, "0" * _TEST_FILE_BYTES)
                 with _opened_directory(self.path) as dir_fd:
@@ -408,9 +407,9 @@ class StateDirectory:
     def _read_and_make_private(self, file: Path) -> bytes:
         """Returns the content of a state file, and makes the file private if other users could access it.
 
-        Records a warning if other users could write the file. A file that was merely readable gets no warning here,
-        because shoal's first release made all its files readable. Only the encryption keys are secret, and their loader
-        warns separately.
+        Records a warning only if other users could write the file. Read access is no cause for alarm, because shoal's
+        first release made all its files readable. The one secret file, with the encryption keys, gets its warning
+        elsewhere.
         """
         with _opened_directory(self.path) as dir_fd:
             fd = open_trusted_file(file.name, dir_fd)

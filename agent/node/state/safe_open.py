@@ -37,7 +37,9 @@ def open_directory(path: Path, mode: int | None = None) -> int:
     """
     will_be_created = mode is not None and not path.exists()
     # The race-free method needs the flag O_PATH, which only Linux has.
-    dir_fd = _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
+    dir_fd = (
+        _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_directory_by_full_path(path, mode)
+    )
     try:
         _check_owner_is_root_or_self(os.fstat(dir_fd))
         # Set the mode of a new directory explicitly, because mkdir applies the umask.
@@ -54,7 +56,7 @@ def is_trusted_file(status: os.stat_result) -> bool:
     return stat.S_ISREG(status.st_mode) and status.st_uid in {0, os.geteuid()}
 
 
-def _open_by_path(path: Path, mode: int | None) -> int:
+def _open_directory_by_full_path(path: Path, mode: int | None) -> int:
     """Opens the directory by its whole path, as a fallback on systems without O_PATH.
 
     This leaves a race: the path can be replaced between the check of its owner and the opening.

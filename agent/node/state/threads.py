@@ -13,9 +13,9 @@ async def write_in_thread(write: Callable[..., Result], *args: object) -> Result
 
     A cancellation can keep the write from starting. Once the write has started, this function waits for it to finish.
     """
-    # Use a private limiter in place of trio's shared limit on threads. A program that embeds the agent may have used up
-    # that limit with threads that wait for this very write, which would deadlock. Few threads result, because each file
-    # has at most one write at a time.
+    # Bypass trio's shared thread limit, to avoid a deadlock: a program that embeds the agent may have filled that limit
+    # with threads that wait for this very write. The extra threads are few, because each file has at most one write at
+    # a time.
     limiter = trio.CapacityLimiter(1)
     try:
         return await trio.to_thread.run_sync(write, *args, limiter=limiter)
