@@ -58,14 +58,14 @@ summaries = st.builds(
 
 
 @given(rows(), st.one_of(st.none(), st.integers(0, (1 << 32) - 1)))
-def test_member_row_round_trips_through_the_wire_format(row: MemberRow, age: int | None):
+def test_member_status_round_trips_through_the_wire_format(row: MemberRow, age: int | None):
     found = item_parser.parse_items(items.pack_row(row, age), 0)
     assert found.rows == (row,)
     assert found.ages == (() if age is None else ((row.status.node_id, age),))
 
 
 @given(ids, kinds, generations, st.integers(1, (1 << 32) - 1), st.binary(max_size=2000))
-def test_gossiped_data_section_round_trips_through_the_wire_format(
+def test_node_metadata_round_trips_through_the_wire_format(
     node_id: bytes, kind: int, generation: int, version: int, payload: bytes
 ):
     section = Section(generation, version, items.section_digest(payload), payload)
@@ -74,12 +74,12 @@ def test_gossiped_data_section_round_trips_through_the_wire_format(
 
 
 @given(st.builds(WantedSection, ids, generations, st.integers(0, 255), st.integers(0, (1 << 32) - 1)))
-def test_request_for_a_data_section_round_trips_through_the_wire_format(want: WantedSection):
+def test_request_for_node_metadata_round_trips_through_the_wire_format(want: WantedSection):
     assert item_parser.parse_items(items.pack_wanted_section(want), 0).wants == (want,)
 
 
 @given(st.binary(min_size=30, max_size=30))
-def test_any_30_bytes_unpack_as_node_vitals_and_pack_back_unchanged(data: bytes):
+def test_any_30_bytes_round_trip_as_load_metrics(data: bytes):
     assert Vitals.unpack(data).pack() == data
 
 
@@ -152,7 +152,7 @@ def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[MemberRow],
 
 
 @pytest.mark.parametrize("kind", range(items.RECEIVER_STATUS + 2))
-def test_truncated_message_item_parses_or_raises_wire_error(kind: int):
+def test_truncated_message_entry_parses_or_raises_wire_error(kind: int):
     """Random bytes seldom form an item with a right length. A short row with an age once raised `struct.error`."""
     for flags in range(64):
         for counts in (0, 0x01, 0x10):

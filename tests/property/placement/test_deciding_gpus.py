@@ -27,7 +27,7 @@ def gpu(chance, number, groups):
 
 
 @pytest.mark.parametrize(("seed", "words"), [(0, "run"), (1, "run"), (2, "ollama run"), (3, "llama-server -m")])
-def test_run_modes_computed_from_a_gpu_subset_equal_those_computed_from_all_gpus(seed, words):
+def test_cached_ways_to_run_a_model_match_a_full_computation_over_all_gpus(seed, words):
     chance, kinds = random.Random(seed), set()
     for billions in (1, 8, 14, 32, 70, 235):
         task = task_from_map({"description": f"{words} llama3.1:{billions}b"}).as_read()

@@ -88,7 +88,7 @@ def history(chance, task):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_indexed_placement_agrees_with_a_full_scan_and_lists_only_claimable_nodes(seed):
+def test_indexed_placement_agrees_with_a_full_scan_on_random_clusters(seed):
     chance = random.Random(seed)
     view = View.of((node(chance, number) for number in range(16)), "n0")
     for _ in range(25):

@@ -45,7 +45,7 @@ def assert_recovery(world, longest_load):
 
 @pytest.mark.parametrize("stop_first", [False, True])
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_actors_recover_within_one_load_time_after_the_last_fault(seeds, stop_first):
+def test_actors_recover_within_their_startup_time_after_the_last_fault(seeds, stop_first):
     failed_loads = 0
     for seed in seeds:
         world, longest = serving_actors(seed, stop_first=stop_first)
@@ -56,7 +56,7 @@ def test_actors_recover_within_one_load_time_after_the_last_fault(seeds, stop_fi
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_stop_first_never_holds_more_claims_than_replicas_without_a_partition(seeds):
+def test_stop_before_start_mode_never_holds_more_claims_than_the_replica_count(seeds):
     for seed in seeds:
         world, longest = serving_actors(seed, stop_first=True)
         random_faults(world, 12, ("drain", "drain", "supervisor", "compete", "worker", *faults_of_actors(world)))
@@ -66,7 +66,7 @@ def test_stop_first_never_holds_more_claims_than_replicas_without_a_partition(se
 
 @pytest.mark.parametrize(("digest", "kept"), [("second", "second"), ("broken", "first")])
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_an_update_with_stop_first_replaces_one_actor_at_a_time(seeds, digest, kept):
+def test_update_in_stop_before_start_mode_replaces_one_actor_at_a_time(seeds, digest, kept):
     for seed in seeds[::2]:
         world, longest = serving_actors(seed, stop_first=True)
         world.install(world.machines[0], digest)
@@ -90,7 +90,7 @@ def test_rolling_update_does_not_stop_a_new_actor_that_is_busy_with_a_long_messa
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-def test_stop_first_migration_to_a_gpu_holds_one_claim_and_falls_back_to_cpu_on_failure(is_broken):
+def test_actor_in_stop_before_start_mode_holds_only_one_claim_while_migrating_to_a_gpu(is_broken):
     world = ActorWorld(0, stop_first=True, slots=[1, 1], count=1, without_gpu=[0], is_off=True)
     desk, gpu = world.machines
     world.power_on(desk)

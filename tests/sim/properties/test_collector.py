@@ -31,7 +31,7 @@ def by_id(cluster):
 
 @pytest.mark.usefixtures("always_collected")
 @pytest.mark.parametrize("fault", FAULTS)
-def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
+def test_p20_updates_still_arrive_within_3_s_when_the_aggregator_node_fails(fault):
     collector, *others = by_id(established_cluster(COUNT, 1))
     busy = BusyCluster(COUNT, 1, rate=10, owners=others)
     busy.observers.remove(collector)
@@ -42,7 +42,7 @@ def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
 
 
 @pytest.mark.usefixtures("always_collected")
-def test_p20_node_that_cannot_reach_a_collector_spreads_its_updates_by_gossip():
+def test_p20_node_falls_back_to_gossip_when_it_cannot_reach_an_aggregator_node():
     busy = BusyCluster(COUNT, 1, rate=5, owners=[0])
     busy.cluster.partitions.block([0], range(COUNT), streams=False)
     assert busy.measure(15, tail=12).longest_s <= 10
@@ -70,14 +70,14 @@ def test_p20_simultaneous_updates_of_all_nodes_reach_each_member_about_once():
 
 
 @pytest.mark.long
-def test_p20_sustained_backlog_at_the_collector_triggers_no_tcp_syncs():
+def test_p20_sustained_backlog_at_the_aggregator_node_triggers_no_tcp_syncs():
     busy = BusyCluster(30, 1, rate=150)
     busy.cluster.run(busy.cluster.settings.sync_interval + 2)
     assert max(streams for _, _, streams in traffic(busy.cluster, 3)) == 0
 
 
 @pytest.mark.big
-def test_p20_updates_reach_600_nodes_within_3_s_despite_packet_loss_and_dead_collectors():
+def test_p20_updates_reach_600_nodes_within_3_s_despite_packet_loss_and_dead_aggregators():
     busy = BusyCluster(600, 1, rate=20, network=Network(loss=0.05))
     busy.cluster.call_later(2, busy.power_off, by_id(busy.cluster)[:12])
     figures = busy.measure(8, tail=4)

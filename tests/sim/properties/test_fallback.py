@@ -57,7 +57,7 @@ def crowding(world):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_after_faults_command_workers_leave_fallback_hardware_while_actors_never_migrate(seeds):
+def test_command_workers_move_back_to_fast_gpus_after_faults_while_actors_stay_put(seeds):
     moves = 0
     for seed in seeds:
         world = mixed_world(seed)

@@ -32,7 +32,7 @@ def test_p8_no_healthy_node_is_declared_dead_while_100_of_400_keep_stalling_for_
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_p9_clock_steps_drift_suspends_and_freezes_get_no_healthy_node_declared_dead(seed):
+def test_p9_clock_errors_and_pauses_cause_no_false_death_reports(seed):
     checks.pauses_and_wrong_clocks_are_harmless(seed)
 
 
@@ -56,10 +56,10 @@ def test_p11_500_nodes_that_all_restart_within_5_s_converge(seed):
     checks.all_restart(seed, count=500)
 
 
-def test_p13_halves_merge_after_a_partition_of_10_minutes():
+def test_p13_cluster_reunites_after_a_partition_of_10_minutes():
     checks.partition_heals(0)
 
 
 @pytest.mark.big
-def test_p13_halves_of_500_nodes_merge_after_a_partition_of_10_minutes():
+def test_p13_cluster_of_500_nodes_reunites_after_a_partition_of_10_minutes():
     checks.partition_heals(1, count=500)

@@ -62,7 +62,7 @@ def test_p5_suspicions_at_10_percent_loss_are_as_rare_as_the_formula_predicts(mo
 @pytest.mark.parametrize(
     "profile", [Settings.lan, *(pytest.param(each, marks=pytest.mark.long) for each in (Settings.local, Settings.wan))]
 )
-def test_p5_packet_loss_gets_no_node_declared_dead_in_any_profile(profile):
+def test_p5_no_node_is_declared_dead_under_packet_loss_in_any_profile(profile):
     checks.loss_makes_no_node_dead(3, settings=profile(), seconds=300.0)
 
 

@@ -25,7 +25,7 @@ def test_p14_when_half_of_the_nodes_are_lost_they_are_soon_declared_dead(scene, 
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(40, 6), big(100, 2), big(100, 4), big(100, 6)])
-def test_p18_a_short_partition_gets_no_node_declared_dead(count, seconds):
+def test_p18_no_node_is_declared_dead_during_a_short_partition(count, seconds):
     figures = scenes.short_split(scenes.at_rest(count, 0), seconds)
     assert figures.false_verdicts == 0
     assert figures.seconds <= seconds + 4

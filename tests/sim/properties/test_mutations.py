@@ -361,7 +361,7 @@ def name_of(checker):
     [pytest.param(m, c, marks=[pytest.mark.big] if c in LONG else []) for m, c in [*CAUGHT, *PROPERTIES]],
     ids=[f"{m.__name__}-{name_of(c)}" for m, c in [*CAUGHT, *PROPERTIES]],
 )
-def test_removing_a_protocol_rule_makes_its_check_fail(mutation, checker, monkeypatch):
+def test_simulation_check_fails_when_its_protocol_rule_is_removed(mutation, checker, monkeypatch):
     mutation(monkeypatch.setattr)
     assert any(breaks(checker, seed) for seed in range(SEEDS)), f"{mutation.__name__} passes {name_of(checker)}"
 

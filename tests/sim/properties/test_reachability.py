@@ -57,7 +57,7 @@ def test_unreachable_node_is_marked_reachable_once_its_advertised_address_works(
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable_and_not_dead(seed):
+def test_node_behind_a_firewall_that_admits_only_acks_is_marked_unreachable_not_dead(seed):
     """From some time on, a filter lets only answers in. It forgets at once to whom the node has sent packets."""
     cluster = checks.established_cluster(16, seed)
     cluster.run(30.0)
@@ -76,13 +76,13 @@ def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable
     ("count", "loss", "seconds"),
     [(2, 0.2, 600.0), pytest.param(32, 0.1, 300.0, marks=pytest.mark.big), (64, 0.2, 120.0)],
 )
-def test_packet_loss_gets_no_node_marked_unreachable(count, loss, seconds):
+def test_no_node_is_marked_unreachable_because_of_packet_loss(count, loss, seconds):
     cluster = checks.established_cluster(count, 4, network=Network(loss=loss))
     cluster.run(seconds)
     assert cluster.reachability == []
 
 
-def test_crashes_and_stalls_get_no_node_marked_unreachable():
+def test_no_node_is_marked_unreachable_because_of_crashes_or_stalls():
     cluster = checks.established_cluster(50, 2)
     cluster.run(30.0)
     for index in range(10, 50):

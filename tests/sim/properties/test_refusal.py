@@ -37,19 +37,19 @@ def test_p15_an_agent_that_is_back_within_2_s_is_never_shown_dead(seed, away):
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("count", [8, 32, pytest.param(64, marks=pytest.mark.long)])
 @pytest.mark.parametrize("share", [0.0, 0.25, 1.0], ids=["one peer", "a quarter", "all"])
-def test_p15_firewalls_that_reject_incoming_packets_get_no_node_declared_dead(seed, count, share):
+def test_p15_no_node_is_declared_dead_when_firewalls_reject_incoming_packets(seed, count, share):
     refusal.filters_make_no_node_dead(seed, count=count, share=share, seconds=150.0)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("share", [0.0, 0.25], ids=["one peer", "a quarter"])
 @pytest.mark.parametrize("tracking", [True, False])
-def test_p15_firewalls_that_reject_in_both_directions_get_no_node_declared_dead(seed, share, tracking):
+def test_p15_no_node_is_declared_dead_when_firewalls_reject_packets_in_both_directions(seed, share, tracking):
     refusal.filters_make_no_node_dead(seed, count=32, share=share, both=True, tracking=tracking, seconds=200.0)
 
 
 @pytest.mark.parametrize("closed", [True, False])
-def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
+def test_p15_forged_icmp_errors_do_not_mislead_failure_detection(closed):
     """Every machine gets a forged ICMP message about each member ten times a second.
 
     Packet loss makes some probes fail.
@@ -72,7 +72,7 @@ def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.long), 0.1])
-def test_p15_packet_loss_gets_no_node_declared_dead_with_fast_icmp_detection_enabled(loss):
+def test_p15_no_node_is_declared_dead_under_packet_loss_with_fast_icmp_detection_enabled(loss):
     checks.loss_makes_no_node_dead(7, seconds=300.0, loss=loss)
 
 

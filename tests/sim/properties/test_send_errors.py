@@ -32,7 +32,7 @@ def test_a_dead_machine_whose_routes_are_withdrawn_is_declared_dead(count, dead,
     )
 
 
-def test_a_member_to_which_one_node_has_no_route_is_acked_through_the_relay_and_never_suspected():
+def test_indirect_pings_prevent_suspicion_when_one_node_has_no_route_to_a_member():
     cluster = at_rest(3, 0)
     cluster.send_errors.withdraw_routes([1], [2])
     cluster.run(60.0)
@@ -40,7 +40,7 @@ def test_a_member_to_which_one_node_has_no_route_is_acked_through_the_relay_and_
     assert [machine.node.counters["accusations"] for machine in cluster.machines] == [0, 0, 0]
 
 
-def test_a_node_that_can_send_to_nobody_is_isolated_and_keeps_its_last_view():
+def test_node_whose_link_is_down_keeps_listing_its_peers_as_alive():
     cluster = at_rest(5, 0)
     faults.link_down(cluster)
     cluster.run(60.0)
@@ -48,7 +48,7 @@ def test_a_node_that_can_send_to_nobody_is_isolated_and_keeps_its_last_view():
     assert (node.isolated, node.alive, node.counters["accusations"]) == (True, 5, 0)
 
 
-def test_a_node_that_is_cut_off_without_send_errors_is_isolated_and_declares_the_others_dead():
+def test_node_cut_off_by_silent_packet_drops_declares_its_peers_dead():
     cluster = at_rest(5, 0)
     cluster.partition(range(1, 5))
     cluster.run(60.0)
@@ -56,7 +56,7 @@ def test_a_node_that_is_cut_off_without_send_errors_is_isolated_and_declares_the
     assert (node.isolated, node.alive, node.suspected) == (True, 1, 0)
 
 
-def test_a_node_that_was_declared_dead_for_lack_of_a_route_rejoins_when_the_route_returns():
+def test_node_declared_dead_rejoins_when_its_network_route_returns():
     cluster = at_rest(3, 0)
     assert faults.false_deaths(cluster, faults.link_down_in_mesh, 40.0) == 2
     assert cluster.is_converged()
@@ -64,7 +64,7 @@ def test_a_node_that_was_declared_dead_for_lack_of_a_route_rejoins_when_the_rout
 
 @pytest.mark.parametrize("fault", NOTICED_BY_ALL)
 @pytest.mark.parametrize("count", [3, 6])
-def test_repeated_outages_of_15_s_with_send_errors_get_no_node_declared_dead(fault, count):
+def test_no_node_is_declared_dead_during_repeated_15_s_outages_with_send_errors(fault, count):
     cluster = at_rest(count, 0)
     assert [faults.false_deaths(cluster, fault, 15.0) for _ in range(2)] == [0, 0]
 
@@ -72,7 +72,7 @@ def test_repeated_outages_of_15_s_with_send_errors_get_no_node_declared_dead(fau
 @pytest.mark.big
 @pytest.mark.parametrize("fault", NOTICED_BY_ALL + NOTICED_BY_SOME)
 @pytest.mark.parametrize("count", [3, 5, 12])
-def test_short_outages_cause_no_more_false_positives_than_when_send_errors_never_counted(fault, count):
+def test_short_outages_cause_no_more_false_positives_than_in_an_older_release(fault, count):
     def false_deaths(*releases):
         runs = [(seed, seconds) for seed in range(4) for seconds in (6.0, 15.0)]
         return sum(faults.false_deaths(at_rest(count, seed, releases=releases), fault, s) for seed, s in runs)

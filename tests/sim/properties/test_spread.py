@@ -35,7 +35,7 @@ def test_published_data_too_large_for_a_packet_still_reaches_all_nodes(count, se
 
 
 @pytest.mark.parametrize("seed", checks.seeds(4, big=30))
-def test_p4_and_p7_tables_converge_after_random_faults_and_no_member_status_goes_back(seed):
+def test_p4_and_p7_member_tables_converge_monotonically_after_random_faults(seed):
     checks.tables_become_equal(seed)
 
 

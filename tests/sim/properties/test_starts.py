@@ -82,5 +82,5 @@ def test_queued_worker_start_keeps_its_queue_position_when_lost_workers_return(s
 
 
 @pytest.mark.parametrize("episode", [stall, lost_turn])
-def test_start_race_scenarios_reproduce_the_bugs_with_the_old_job_queue(episode):
+def test_worker_start_race_scenarios_fail_with_the_old_job_queue(episode):
     assert any(episode(seed, has_old_queue=True) for seed in QUICK)

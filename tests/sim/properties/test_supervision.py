@@ -171,7 +171,7 @@ def test_overload_longer_than_the_health_timeout_replaces_only_one_worker():
     assert (len(world.ended), len(world.ready())) == (1, 3), story(0, world)
 
 
-def test_workers_with_a_time_limit_are_replaced_in_advance_through_one_spare_slot():
+def test_supervisor_replaces_time_limited_workers_without_downtime_using_one_spare_slot():
     world = settled(0, slots=[2, 2], limit=100)
     world.run(500)
     assert (world.fewest_serving, len(world.ended) > 10) == (3, True), story(0, world)

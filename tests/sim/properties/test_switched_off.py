@@ -10,5 +10,5 @@ from sim_owner import Owner
 @pytest.mark.parametrize(
     "seed", [*range(25), *(pytest.param(each, marks=pytest.mark.big) for each in range(5000, 5500))]
 )
-def test_machines_rejoin_after_random_power_cycles_and_no_lockout_goes_unreported(seed):
+def test_machines_rejoin_or_report_a_lockout_after_random_power_cycles(seed):
     simulate(lambda lab: Owner(lab, random.Random(f"owner {seed}")).live(), seed, has_key=seed % 5 != 4)

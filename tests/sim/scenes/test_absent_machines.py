@@ -39,7 +39,7 @@ async def pinged(lab, seconds):
 
 @pytest.mark.parametrize("days", [0, 3, 30])
 @scene
-async def test_an_agent_pings_a_machine_that_has_left_only_after_its_own_address_has_changed(lab, days):
+async def test_agent_resumes_pinging_a_departed_machine_when_the_agents_own_address_changes(lab, days):
     desk, box = await lab.add("desk", "box")
     await box.shut_down()
     await lab.skip(days * DAY)
@@ -111,7 +111,7 @@ async def test_many_ipv6_addresses_of_a_name_do_not_hide_its_ipv4_address(lab):
 
 
 @scene
-async def test_agent_resolves_peer_names_with_backoff_only_when_alone_at_a_new_address(lab):
+async def test_agent_looks_up_peer_host_names_only_when_alone_at_a_new_address(lab):
     desk, box = await lab.add("desk", "box")
     await box.lose_power()
     await trio.sleep(2 * MINUTE)
@@ -161,7 +161,7 @@ async def test_machine_locked_out_by_a_key_rotation_is_reported_and_rejoins_with
 
 
 @scene
-async def test_a_machine_with_another_key_in_its_file_does_not_return_to_its_old_cluster(lab):
+async def test_machine_restarted_with_a_different_key_does_not_rejoin_its_old_cluster(lab):
     desk, box = await lab.add("desk", "box")
     box.key = NEW_KEY
     await box.restart()
@@ -211,7 +211,7 @@ async def test_an_agent_that_was_alone_for_hours_still_remembers_a_dead_machine(
 
 
 @scene
-async def test_restarts_do_not_extend_the_week_for_which_a_dead_machine_is_awaited(lab):
+async def test_agent_restarts_do_not_extend_the_one_week_wait_for_a_dead_machine(lab):
     desk, sold = await lab.add("desk", "sold")
     await sold.lose_power()
     for missed in (["sold"], ["sold"], []):
@@ -254,7 +254,7 @@ async def test_forget_removes_a_node_from_the_stored_peers_of_all_agents_within_
 
 @pytest.mark.parametrize("seconds", [DAY + 10, 3 * DAY])
 @scene
-async def test_a_key_rotation_names_but_does_not_await_a_machine_reported_to_have_left_long_ago(lab, seconds):
+async def test_key_rotation_does_not_wait_for_a_machine_that_left_over_a_day_ago(lab, seconds):
     _, laptop, box = await lab.add("desk", "laptop", "box")
     await laptop.shut_down()
     await box.shut_down()

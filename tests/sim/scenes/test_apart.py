@@ -31,7 +31,7 @@ def up(cluster, indexes):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_without_an_address_is_looked_up_again_after_another_node_joined(seed):
+def test_node_keeps_resolving_its_seed_name_even_after_another_peer_has_joined(seed):
     """Nodes 1 and 2 form a cluster before the name of their seed, node 0, can be resolved."""
     cluster = Cluster(3, Settings.lan(), seed=seed)
     named = {1: [], 2: [1]}
@@ -57,7 +57,7 @@ def test_seed_node_joins_the_other_seeds_once_their_names_resolve(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_name_that_now_resolves_to_another_machine_is_joined(seed):
+def test_node_joins_the_new_machine_when_its_seed_name_resolves_to_another_address(seed):
     cluster = Cluster(4, Settings.lan(), seed=seed)
     cluster.seeds = [0]
     cluster.start([0, 1], within=1.0)
@@ -98,7 +98,7 @@ def test_a_join_command_during_the_backoff_does_not_stop_the_retries(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_ran_at_different_times_merge_when_all_nodes_start_together(seed):
+def test_cluster_halves_that_ran_separately_merge_when_all_nodes_start_together(seed):
     cluster = settled(4, seed)
     down(cluster, range(4))
     for half in ([0, 1], [2, 3]):
@@ -111,7 +111,7 @@ def test_halves_that_ran_at_different_times_merge_when_all_nodes_start_together(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_start_during_a_partition_merge_when_it_heals(seed):
+def test_cluster_halves_started_during_a_partition_merge_when_the_partition_heals(seed):
     cluster = settled(8, seed)
     down(cluster, range(8))
     cluster.partition(range(4), range(4, 8))
@@ -123,7 +123,7 @@ def test_halves_that_start_during_a_partition_merge_when_it_heals(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_have_reaped_each_other_merge_when_the_partition_heals(seed):
+def test_cluster_reunites_after_a_partition_even_if_each_side_has_removed_the_other(seed):
     """Without seeds, the nodes know only addresses of dead members, whose rows have already been removed."""
     settings = Settings.lan(reap_after=120.0, forget_after=3600.0)
     cluster = Cluster.established(8, settings, seed=seed, record=b"record")
@@ -153,7 +153,7 @@ def test_stored_peer_address_that_never_answers_is_eventually_dropped_and_no_lon
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_node_without_seeds_has_joined_when_a_member_pings_it(seed):
+def test_node_without_a_working_seed_rejoins_when_a_member_pings_it(seed):
     """Node 1 returns, but its seed is gone. Node 2 lists it as dead, and finds it by a ping instead of a stream."""
     cluster = Cluster(3, Settings.lan(), seed=seed)
     cluster.start(within=1.0)

@@ -54,7 +54,7 @@ def test_a_crashed_node_among_64_is_declared_dead_by_all_within_14_s():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_quick_restart_causes_only_one_replaced_event_on_every_other_member(seed):
+def test_every_peer_sees_a_quick_restart_as_exactly_one_event(seed):
     cluster = grown(16, seed)
     cluster.observed_changes.clear()
     cluster.crash(5)
@@ -79,7 +79,7 @@ def test_a_leave_is_known_everywhere_at_once_and_is_not_shown_as_failure(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_pause_of_three_seconds_makes_no_node_dead(seed):
+def test_no_node_is_declared_dead_after_a_pause_of_three_seconds(seed):
     cluster = grown(32, seed, settings=Settings.local())
     cluster.freeze(5, 3.0)
     cluster.run(30.0)
@@ -99,7 +99,7 @@ def test_halves_of_a_partition_declare_each_other_dead_and_merge_when_it_heals(s
 
 
 @pytest.mark.parametrize("loss", [0.05, 0.2])
-def test_packet_loss_alone_makes_no_node_dead(loss):
+def test_no_node_is_declared_dead_because_of_packet_loss_alone(loss):
     cluster = grown(32, 4, loss=loss)
     cluster.run(120.0)
     assert not cluster.changes_of_kind(ChangeKind.FAILED)

@@ -15,7 +15,7 @@ from shoal.gossip.simulator.cluster import Network
 
 @pytest.mark.parametrize("noticed", [pytest.param(True, marks=pytest.mark.long), False])
 @pytest.mark.parametrize("seed", range(1))
-def test_consul_1212_alertmanager_1909_four_stalling_nodes_of_64_get_no_healthy_node_declared_dead(seed, noticed):
+def test_consul_1212_alertmanager_1909_no_healthy_node_is_declared_dead_when_4_of_64_nodes_stall(seed, noticed):
     checks.stalls_make_no_node_dead(seed, count=64, stalled=4, seconds=90.0, noticed=noticed)
 
 
@@ -40,7 +40,7 @@ def test_serf_216_a_node_whose_udp_is_blocked_stays_alive_and_is_flagged_udp_bro
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_consul_733_quick_restart_at_a_new_address_causes_one_replaced_event(seed):
+def test_consul_733_peers_see_a_quick_restart_at_a_new_address_as_one_event(seed):
     assert scenes.restart_is_one_replacement(seed, count=64) <= 1.2
 
 
@@ -56,12 +56,12 @@ def test_antrea_4491_a_node_that_is_cut_off_for_60_s_is_declared_dead_and_rejoin
     assert back, checks.stale_member_pairs(cluster)
 
 
-def test_memberlist_222_foca_15_halves_merge_after_a_partition_of_10_minutes():
+def test_memberlist_222_foca_15_cluster_reunites_after_a_partition_of_10_minutes():
     checks.partition_heals(7, count=20)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generation(seed):
+def test_ringpop_37_peers_recognise_a_restart_even_if_the_nodes_clock_went_back_a_day(seed):
     cluster = checks.established_cluster(12, seed)
     cluster.run(5.0)
     before = cluster.machines[3].identity.generation
@@ -76,7 +76,7 @@ def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generat
 
 
 @pytest.mark.parametrize("order", [(0.0, 0.05), (0.05, 0.0)])
-def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
+def test_consul_7960_gossip_stops_after_a_node_is_reported_twice_as_having_left(order):
     cluster = checks.established_cluster(100, 1)
     cluster.run(3.0)
     sender = scenes.own_status_of(cluster, 5)
@@ -90,7 +90,7 @@ def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
 
 
 @pytest.mark.parametrize("seed", range(1))
-def test_serf_78_a_node_that_is_isolated_for_an_hour_of_churn_keeps_bounded_state_and_rejoins(seed):
+def test_serf_78_node_rejoins_with_bounded_state_after_being_cut_off_for_an_hour_of_churn(seed):
     settings = Settings.lan(probe_interval=5.0, probe_timeout=1.0, gossip_tick=1.0, sync_interval=60.0)
     cluster = checks.established_cluster(10, seed, settings=settings)
     cluster.seeds = [0]
@@ -157,7 +157,7 @@ def test_foca_31_node_that_restarts_many_times_keeps_one_member_table_entry(rest
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 @pytest.mark.parametrize("stop", ["freeze", "suspend"])
-def test_akka_30335_a_node_that_was_frozen_for_30_s_refutes_and_suspects_nobody(seed, stop):
+def test_akka_30335_node_suspects_nobody_after_being_frozen_for_30_s(seed, stop):
     cluster = checks.established_cluster(16, seed)
     cluster.run(5.0)
     getattr(cluster, stop)(6, 30.0)

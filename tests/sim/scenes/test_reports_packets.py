@@ -68,7 +68,7 @@ def test_memberlist_358_member_statuses_with_out_of_range_version_numbers_are_re
 @pytest.mark.parametrize(
     "order", list(permutations([(1, Rank.ALIVE), (1, Rank.DEAD), (10, Rank.DEAD), (2, Rank.ALIVE)]))
 )
-def test_al8n_197_member_statuses_in_any_order_merge_to_the_same_status(order):
+def test_al8n_197_merging_member_statuses_gives_the_same_result_in_any_order(order):
     cluster = checks.established_cluster(6, 1)
     cluster.run(5.0)
     cluster.crash(4)

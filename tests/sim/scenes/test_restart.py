@@ -7,7 +7,7 @@ from shoal.gossip.values.member import SectionKind
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_a_restarted_node_is_not_suspected_for_a_failed_probe_of_its_previous_generation(count):
+def test_probe_that_failed_before_a_node_restarted_does_not_make_the_node_a_suspect(count):
     for seed in range(40):
         cluster = Cluster(count, Settings.lan(), seed=seed)
         cluster.start(within=1.0)
@@ -55,7 +55,7 @@ def restarted_with(kinds, seed, *, is_cut_off=False):
     return cluster, shown
 
 
-def test_published_data_of_a_restarted_node_stays_visible_while_its_updates_arrive():
+def test_peers_keep_a_restarted_nodes_metadata_visible_until_the_new_version_arrives():
     for seed in range(60):
         cluster, shown = restarted_with(OUTLIVING, seed)
         assert not cluster.run_until(lambda shown=shown: shown() != OUTLIVING, 15.0), f"seed {seed}"
@@ -69,7 +69,7 @@ def test_peers_drop_data_that_a_restarted_node_no_longer_publishes(is_cut_off, s
         assert cluster.run_until(lambda shown=shown: not shown(), seconds), f"seed {seed}"
 
 
-def test_last_node_is_not_marked_isolated_after_its_only_peer_leaves_gracefully():
+def test_last_node_does_not_consider_itself_cut_off_after_its_only_peer_leaves_gracefully():
     cluster = Cluster(2, Settings.lan(), seed=1)
     cluster.start(within=1.0)
     cluster.run(5.0)
@@ -90,7 +90,7 @@ def test_all_19_nodes_that_leave_simultaneously_are_shown_as_left(loss):
         assert {cluster.state_seen_by(0, index) for index in range(1, 20)} == {State.LEFT}, f"seed {seed}"
 
 
-def test_a_node_whose_only_peer_loses_power_becomes_isolated():
+def test_node_considers_itself_cut_off_when_its_only_peer_loses_power():
     cluster = Cluster(2, Settings.lan(), seed=1)
     cluster.start(within=1.0)
     cluster.run(5.0)
@@ -107,7 +107,7 @@ def test_a_join_that_keeps_failing_is_logged_repeatedly():
 
 
 @pytest.mark.parametrize("first_pings_lost", [False, True])
-def test_cloned_node_that_joins_its_lone_original_becomes_a_second_member(first_pings_lost):
+def test_clone_of_a_single_node_joins_the_original_as_a_second_member(first_pings_lost):
     cluster = Cluster(1, Settings.lan(), seed=0)
     cluster.start()
     cluster.run(20.0)

@@ -42,7 +42,7 @@ def test_supervisor_replaces_workers_of_dead_or_draining_nodes_and_stops_the_sur
     assert times(world, "on n3 is ready", "on n1: its node is draining") == [0, 2]
 
 
-def test_isolated_supervisor_pauses_and_then_manages_only_its_own_node():
+def test_supervisor_cut_off_from_the_cluster_manages_only_its_own_node():
     world = settled(slots=(2, 1), count=2, supervisors=1)
     world.split({"n0"})
     world.run(60)

@@ -25,7 +25,7 @@ def start_transient(cluster, seconds=3):
 
 @pytest.mark.parametrize("count", [1, 4])
 @pytest.mark.parametrize("end", ["leave", "crash", "power_off"])
-def test_all_members_forget_a_transient_node_soon_after_it_leaves_or_dies(count, end):
+def test_all_members_forget_an_ephemeral_node_soon_after_it_leaves_or_dies(count, end):
     cluster = lasting(count)
     program = start_transient(cluster)
     getattr(cluster, end)(program)
@@ -39,7 +39,7 @@ def test_all_members_forget_a_transient_node_soon_after_it_leaves_or_dies(count,
         assert cluster.machines[program].address not in machine.node.snapshot()
 
 
-def test_a_node_that_is_cut_off_from_a_transient_and_a_permanent_peer_stays_isolated():
+def test_node_considers_itself_cut_off_as_long_as_a_permanent_peer_is_unreachable():
     cluster = lasting(2)
     cluster.partition([0], [1, start_transient(cluster)])
     cluster.run(120)
@@ -49,7 +49,7 @@ def test_a_node_that_is_cut_off_from_a_transient_and_a_permanent_peer_stays_isol
 
 @pytest.mark.parametrize("seconds", [90, 4000])
 @pytest.mark.parametrize("has_seed", [True, False])
-def test_transient_node_rejoins_with_its_published_data_after_a_partition(seconds, has_seed):
+def test_ephemeral_node_rejoins_with_its_metadata_after_a_partition(seconds, has_seed):
     cluster = lasting(1)
     one, other = start_transient(cluster), start_transient(cluster)
     if not has_seed:
@@ -64,7 +64,7 @@ def test_transient_node_rejoins_with_its_published_data_after_a_partition(second
     assert cluster.section_seen_by(one, other).payload == cluster.section_seen_by(other, one).payload == b"its record"
 
 
-def test_dead_node_that_refuted_a_forged_transient_flag_is_not_forgotten_early():
+def test_dead_node_is_not_forgotten_early_because_of_a_forged_ephemeral_flag():
     cluster = lasting(2)
     cluster.publish(1, b"", SectionKind.TRANSIENT)  # the answer of a node to a section that it never published
     cluster.run(3)
@@ -76,7 +76,7 @@ def test_dead_node_that_refuted_a_forged_transient_flag_is_not_forgotten_early()
 @pytest.mark.parametrize(
     ("runs", "limit"), [(80, 16), pytest.param(1000, transient_members.MAX_TOMBSTONES, marks=pytest.mark.big)]
 )
-def test_many_short_lived_transient_nodes_leave_no_members_and_a_bounded_table(runs, limit, monkeypatch):
+def test_member_table_stays_bounded_when_many_ephemeral_nodes_come_and_go(runs, limit, monkeypatch):
     monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", limit)
     cluster = lasting(3)
     for run in range(runs):

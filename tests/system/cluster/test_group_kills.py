@@ -86,7 +86,7 @@ def test_claim_survives_an_agent_sigterm_right_after_the_claim_and_renew_calls(n
     "number", [pytest.param(signal.SIGKILL, id="kill"), pytest.param(signal.SIGTERM, id="term", marks=pytest.mark.long)]
 )
 @pytest.mark.parametrize("victim", ["desk", pytest.param("a", marks=pytest.mark.long)])
-def test_gang_claim_is_granted_and_other_claims_survive_an_agent_kill_at_each_step(nodes, eventually, victim, number):
+def test_gang_claim_succeeds_even_if_an_agent_is_killed_at_any_step(nodes, eventually, victim, number):
     desk, dying = nodes["desk"], nodes[victim]
 
     def held():

@@ -185,9 +185,7 @@ def marks(agent):
     return {name: (row.get("labels") or {}).get("mark") for name, row in agent.rows().items()}
 
 
-def test_key_rotation_under_load_gets_no_node_suspected_and_no_packet_refused(
-    sealed, eventually, shoal, watch, key_file
-):
+def test_key_rotation_under_load_causes_no_suspicions_or_rejected_packets(sealed, eventually, shoal, watch, key_file):
     # On a busy machine, an agent misses the quick probes of `local`, above all while its first answers import code.
     agents = sealed("one", "two", "three", "four", "five", profile="lan")
     load = Load(agents)
@@ -215,7 +213,7 @@ def test_key_rotation_under_load_gets_no_node_suspected_and_no_packet_refused(
 
 
 @pytest.mark.long
-def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_installed(
+def test_node_that_missed_a_key_rotation_rejoins_while_peers_still_have_the_old_key(
     sealed, eventually, shoal, key_file
 ):
     agents = one, two, three, _, sleeper = sealed("one", "two", "three", "four", "sleeper")
@@ -352,7 +350,7 @@ def test_interrupted_key_rotation_prints_its_progress_and_how_to_resume(sealed, 
     assert "put the new key into its gossip.key_file" in told
 
 
-def test_a_rotation_drops_no_open_socket_whose_finalizer_could_swallow_ctrl_c(sealed, shoal, key_file):
+def test_keys_rotate_command_leaves_no_socket_unclosed(sealed, shoal, key_file):
     (one,) = sealed("one")
     line = "keys", "rotate", key_file("new.key", NEW), "--timeout", "1s"
     done = shoal(*line, agent=one, PYTHONWARNINGS="always::ResourceWarning")
@@ -430,7 +428,7 @@ print("cryptography" in sys.modules)
 
 
 @pytest.mark.long
-def test_old_key_cannot_be_removed_while_nodes_absent_since_a_cluster_restart_need_it(sealed, eventually, shoal):
+def test_old_key_cannot_be_removed_while_stopped_nodes_lack_the_new_key(sealed, eventually, shoal):
     """After a restart of the others, a rotation once ended with "the only key in the cluster (2 nodes)"."""
     agents = one, _, _ = sealed("one", "two", "three")
     eventually(lambda: installed(one) == {ID[OLD]: (3, 3)}, "the reports of the others")
@@ -449,7 +447,7 @@ def test_old_key_cannot_be_removed_while_nodes_absent_since_a_cluster_restart_ne
     assert shoal("keys", "remove", ID[OLD], agent=one).returncode == 0
 
 
-def test_keyring_with_a_far_higher_epoch_is_refused_until_an_operator_accepts_its_sender(
+def test_node_refuses_a_keyring_with_a_far_higher_version_until_an_operator_approves(
     sealed, agents, key_file, eventually, shoal
 ):
     """A forger and the last node of an old cluster send the same. Only the operator knows which one it is."""

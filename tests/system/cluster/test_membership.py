@@ -77,7 +77,7 @@ def test_signal_during_startup_makes_the_agent_exit_with_0_and_no_traceback(agen
     assert "Traceback" not in agent.output()
 
 
-def test_quick_restart_of_a_killed_node_causes_a_single_replaced_event(cluster, watch, eventually):
+def test_peers_see_a_quick_restart_of_a_killed_node_as_exactly_one_event(cluster, watch, eventually):
     """The node returns on a new address before the slow `wan` timings declare it dead."""
     one, two, three = cluster("one", "two", "three", profile="wan")
     before, address = two.status(), two.address
@@ -101,9 +101,7 @@ def test_quick_restart_of_a_killed_node_causes_a_single_replaced_event(cluster, 
         assert about == ["replaced"], "a restart causes one event, and no failure, leave or join"
 
 
-def test_node_that_returns_after_being_declared_dead_causes_one_failed_and_one_replaced_event(
-    cluster, watch, eventually
-):
+def test_peers_see_one_failure_and_one_restart_event_when_a_dead_node_returns(cluster, watch, eventually):
     one, two, three = cluster("one", "two", "three")
     node_id = two.node_id
     seen = [watch(one), watch(three)]

@@ -106,7 +106,7 @@ def test_64_agents_on_eight_hosts_rejoin_after_a_simultaneous_restart(network, o
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_running_node_sees_one_replaced_event_for_each_restarted_peer(many, watch, eventually, count):
+def test_running_node_sees_exactly_one_event_for_each_restarted_peer(many, watch, eventually, count):
     """The `wan` timings are so slow that no agent is declared dead during its restart."""
     stays, *others = agents = many(count, "wan")
     ids = [agent.node_id for agent in others]
@@ -172,7 +172,7 @@ def test_truncated_peers_file_is_set_aside_and_the_node_keeps_its_id_and_labels(
         eventually(peers.exists, "the next list of peers on disk")
 
 
-def test_node_absent_after_a_cluster_power_loss_is_listed_as_missed_until_forgotten(many, eventually, shoal):
+def test_status_lists_a_node_as_missing_if_it_does_not_return_after_a_cluster_power_loss(many, eventually, shoal):
     """The node is not in the member table, because nobody saw it after the restart. It is listed as missed."""
     one, two, lost = agents = many(3, "local")
     eventually(lambda: all(len(agent.states()) == 3 for agent in agents), "three members")
@@ -213,7 +213,7 @@ def test_node_absent_after_a_cluster_power_loss_is_listed_as_missed_until_forgot
 
 
 @pytest.mark.parametrize("end", ["dead", pytest.param("left", marks=pytest.mark.big)])
-def test_node_that_died_while_the_agent_was_down_is_listed_as_missed_until_forgotten(many, eventually, end):
+def test_status_lists_a_node_as_missing_if_it_died_while_the_agent_was_down(many, eventually, end):
     """The queue would take it for forgotten, and run its jobs a second time."""
     two, one, lost = agents = many(3, "local")  # the seed itself would count as joined before any sync
     eventually(lambda: all(agent.states() == alive(agents) for agent in agents), "three members")

@@ -171,7 +171,7 @@ def test_an_upgrade_of_the_driver_needs_no_restart_of_the_agent(machine, eventua
     eventually(lambda: agent.client().show().get("nvidia_driver") == f"{VERSION + 10}.124.06", "its version")
 
 
-def test_gpu_memory_above_a_claim_counts_as_unclaimed_use_and_release_reports_the_peak(machine, eventually):
+def test_agent_reports_gpu_memory_that_a_job_uses_beyond_its_claim(machine, eventually):
     agent, driver = machine(gpu(0))
     claim(agent, "greedy", gpu_memory="10GiB")
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as job:
@@ -226,7 +226,7 @@ def test_gpu_counts_as_faulty_until_it_has_joined_its_nvlink_fabric(machine, sho
     eventually(lambda: [row["state"] for row in rows(agent)[3:]] == ["faulty", "free", "faulty"], "the older call")
 
 
-def test_job_that_uses_an_unassigned_gpu_gets_a_warning_and_the_memory_is_charged_to_it(machine, shoal, eventually):
+def test_job_gets_a_warning_when_it_uses_a_gpu_that_it_was_not_assigned(machine, shoal, eventually):
     agent, driver = machine(gpu(0), gpu(1))
     line = [sys.executable, "-m", "shoal.agent", "--socket", agent.socket, "exec", "--gpus", "1"]
     line += ["--ttl", "15", "--", "sh", "-c", "echo $$; read x"]

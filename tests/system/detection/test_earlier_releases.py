@@ -33,7 +33,7 @@ def test_older_release_sees_busy_and_lost_gpus_of_a_new_agent_and_cannot_claim_t
     assert granted == [[1], None]
 
 
-def test_an_upgrade_keeps_the_claim_on_a_gpu_and_ends_the_claim_on_an_npu(agents, directory, eventually):
+def test_upgrade_drops_only_the_claim_on_an_npu_that_the_old_release_took_for_a_gpu(agents, directory, eventually):
     npu = gpu("DLA-00000000000000a1", name="NVIDIA NPU", brand=pynvml.NVML_BRAND_NVIDIA_NPU)
     driver = FakeDriver(directory / "driver", npu, gpu(1))
     agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})

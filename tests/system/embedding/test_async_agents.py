@@ -154,7 +154,7 @@ def test_an_asyncio_program_imports_no_trio(agents):
 
 
 @pytest.mark.big
-async def test_second_program_gets_its_own_agent_that_still_supervises_after_the_first_exits(directory, monkeypatch):
+async def test_second_programs_agent_keeps_working_after_the_first_program_exits(directory, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
     socket = directory / "first.sock"
     with asyncio_program(socket) as program:

@@ -129,7 +129,7 @@ def test_embedded_agents_that_start_together_grant_a_shared_gpu_only_once(machin
 
 
 @pytest.mark.long
-def test_gpu_of_a_hung_and_killed_agent_is_taken_over_only_after_its_leases_expire(machine, eventually, throughout):
+def test_second_agent_takes_over_a_killed_agents_gpu_only_after_the_leases_expire(machine, eventually, throughout):
     first = machine.program("first")
     first("1")
     assert machine.program("second")("agent.call('claim', {'claim_id': 'w', 'gpus': 1, 'ttl_s': 8})['name']") == "first"
@@ -149,7 +149,7 @@ def test_embedded_agent_leaves_the_gpu_to_a_system_agent_of_an_older_release(mac
 
 
 @pytest.mark.parametrize("release", [None, pytest.param("15f608c0", marks=pytest.mark.big)])
-def test_gpu_reserved_by_the_system_agent_is_granted_by_the_embedded_agent_only_if_named(machine, eventually, release):
+def test_embedded_agent_grants_a_reserved_gpu_only_on_explicit_request(machine, eventually, release):
     box, shoal = machine.service(reserve={"gpus": [0]}, release=release), machine.shoal
     eventually(lambda: shoal.find("gpu_nvidia"))
     app = machine.program("app")

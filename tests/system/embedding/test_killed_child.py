@@ -37,7 +37,7 @@ def kill(agent):
     os.kill(pid, signal.SIGKILL)
 
 
-def test_killing_a_transient_agent_process_marks_its_claims_lost_in_every_client_process():
+def test_every_client_sees_its_claims_as_lost_when_an_ephemeral_agent_is_killed():
     with AgentThread(config("desk")) as desk, AgentProcess(config("app", [desk.status()["addr"]])) as app:
         app.wait(2, PATIENCE, cpus=0.1)
         with (

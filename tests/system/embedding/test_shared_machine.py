@@ -40,7 +40,7 @@ def test_cpus_and_memory_are_granted_once_across_agents_on_the_same_machine(mach
         assert waiter.result()["ok"]
 
 
-def test_reserved_gpu_is_not_granted_by_a_node_name_that_system_and_embedded_agent_share(machine, eventually):
+def test_reserved_gpu_cannot_be_claimed_by_node_name_if_two_agents_share_that_name(machine, eventually):
     machine.service(reserve={"gpus": [0]})
     shoal, app = machine.shoal, machine.program("box")
     app_id = app("agent.show().node_id")
@@ -78,7 +78,7 @@ def test_embedded_agent_drains_together_with_the_system_agent_of_the_same_name(m
 
 
 @pytest.mark.long
-def test_grants_of_another_agent_on_the_machine_count_while_it_hangs_but_not_after_it_dies(machine):
+def test_agent_counts_the_grants_of_a_hung_agent_on_its_machine_until_that_agent_dies(machine):
     box = machine.service()
     app = machine.program("app")
     wait_for_records(machine.shoal, 2)
@@ -95,7 +95,7 @@ def test_grants_of_another_agent_on_the_machine_count_while_it_hangs_but_not_aft
 
 
 @pytest.mark.big
-def test_embedded_agent_respects_claims_and_cordon_of_a_0_5_system_agent_without_gpus(machine, eventually):
+def test_embedded_agent_respects_the_claims_and_cordon_of_an_older_system_agent(machine, eventually):
     machine.driver.set()
     box = machine.service(release="15f608c0")
     app = machine.program("app")
@@ -107,7 +107,7 @@ def test_embedded_agent_respects_claims_and_cordon_of_a_0_5_system_agent_without
     eventually(lambda: app("agent.show().schedulable") == "cordoned")
 
 
-def test_embedded_agent_inherits_the_only_for_setting_of_the_system_agent_from_the_start(machine, eventually):
+def test_embedded_agent_inherits_the_system_agents_restriction_to_certain_jobs(machine, eventually):
     box = machine.service(node={"only_for": "owner"}, labels={"owner": "ann"})
     shoal = machine.shoal
     with contextlib.closing(shoal.stream("watch", {})) as events:

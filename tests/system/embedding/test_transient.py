@@ -59,9 +59,7 @@ def assert_nothing_is_left(desk, eventually):
     assert sum(map(len, files)) < 4096
 
 
-def test_exited_transient_agents_leave_the_member_list_and_do_not_block_key_rotation(
-    desk, eventually, shoal, directory
-):
+def test_exited_ephemeral_agents_do_not_block_key_rotation(desk, eventually, shoal, directory):
     run_script(desk, 2)
     eventually(lambda: sum(desk.status()["members"][state] for state in ("alive", "suspect")) == 1)
     assert not desk.call("workers")["workers"]
@@ -72,7 +70,7 @@ def test_exited_transient_agents_leave_the_member_list_and_do_not_block_key_rota
 
 
 @pytest.mark.big
-def test_agent_memory_and_state_stay_bounded_after_1000_transient_peers(desk, eventually):
+def test_agent_memory_and_state_stay_bounded_after_1000_ephemeral_peers(desk, eventually):
     resident = []
     for runs in (1000, 600):  # the first ones fill the tables that have a limit
         run_script(desk, runs)

@@ -63,7 +63,7 @@ def hosts(make_lab):
 
 
 @pytest.mark.parametrize(("release", "delay"), [(TODAY, 0.2), ("8e36826c", 0.4)])
-def test_requests_that_race_with_the_stop_of_unused_workers_are_answered_over_a_slow_link(hosts, release, delay):
+def test_proxy_answers_requests_that_race_with_a_worker_stop_over_a_slow_link(hosts, release, delay):
     network, _, run = hosts
     program = f"""
 names = "abcd"

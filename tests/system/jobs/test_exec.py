@@ -93,7 +93,7 @@ def test_command_is_stopped_before_its_claim_is_released_when_exec_gets_sigkill(
     assert family.alive() == []
 
 
-def test_exec_stops_the_command_and_exits_with_75_when_the_claim_holder_is_killed(lab, node):
+def test_exec_stops_the_command_when_the_process_that_holds_its_claim_is_killed(lab, node):
     family = lab.family("--on", node, stubborn=True)
     family.keeper.kill()
     assert family.exec.wait(45) == 75

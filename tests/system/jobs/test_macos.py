@@ -76,7 +76,7 @@ def test_cancel_releases_the_gpu_only_after_a_trainer_in_another_session_has_sav
     assert (mac.directory / "saved").exists()
 
 
-def test_all_job_processes_die_when_the_jobs_keeper_process_is_killed(mac, eventually):
+def test_all_job_processes_die_when_the_jobs_monitor_process_is_killed(mac, eventually):
     family = mac.family("--on", "home", stubborn=True)
     family.keeper.kill()
     eventually(lambda: family.alive() == [], "the end of all processes")

@@ -6,7 +6,7 @@ import json
 JOB = 'trap "echo term >>$0; $1" TERM; echo start >>$0; while :; do sleep 0.1; done'
 
 
-def test_shutdown_gives_jobs_their_grace_period_until_the_unit_is_stopped_and_starts_no_retry(make_lab, eventually):
+def test_machine_shutdown_gives_jobs_a_grace_period_until_the_systemd_unit_stops(make_lab, eventually):
     def notes():
         return {path.stem: path.read_text().split() for path in lab.directory.glob("*.notes")}
 

@@ -88,7 +88,7 @@ def test_the_forks_of_a_program_without_a_handler_get_sigterm_at_once(lab):
 @pytest.mark.parametrize(
     ("parent", "grace"), [("os.wait()", "10m"), ("while not os.waitpid(-1, os.WNOHANG)[0]: pass", "3s")]
 )
-def test_a_forked_trainer_saves_whether_its_parent_waits_or_computes(lab, parent, grace):
+def test_forked_trainer_saves_on_cancel_whether_its_parent_is_blocked_or_busy(lab, parent, grace):
     program = (
         "import os, signal, time\n"
         "stop = []\n"
@@ -167,7 +167,7 @@ def test_temporary_directory_of_a_job_is_private_and_is_deleted_with_its_content
     assert [(each.name, each.stat().st_mode & 0o777) for each in tmp_path.iterdir()] == [("data", 0o500)]
 
 
-def test_temporary_directory_of_a_job_is_deleted_even_if_the_keeper_process_is_killed(submit, tmp_path, monkeypatch):
+def test_temporary_directory_of_a_job_is_deleted_even_if_the_job_monitor_is_killed(submit, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     job = submit('echo "$SHOAL_TMPDIR"; kill -KILL $PPID; sleep 300', has_tmpdir=True)
     job.wait(45)

@@ -109,7 +109,7 @@ def test_shell_trap_that_waits_for_pixi_run_finds_the_saved_checkpoint(start, ca
 
 
 @pytest.mark.parametrize(("redirection", "lines_of_data"), [("", 0), ("2>&1", 20_000)])
-def test_pipe_output_is_logged_after_the_reader_exits_only_if_the_pipe_carries_stderr(
+def test_cancelled_pipeline_logs_the_writers_remaining_output_only_if_stderr_is_piped(
     start, cancel, redirection, lines_of_data
 ):
     errors = errors_of(cancel(start(f'sh -c "train tee {redirection} | {TEE}"')))

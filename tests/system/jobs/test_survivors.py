@@ -12,7 +12,7 @@ from shoal.agent import submit
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the marks of claims")
 
 
-def test_claim_outlasts_its_lease_and_an_agent_restart_while_an_orphaned_job_process_runs(make_lab, eventually):
+def test_claim_stays_held_past_its_lease_while_an_orphaned_job_process_runs(make_lab, eventually):
     with make_lab() as lab:
         family = lab.family("--on", "home", "--gpus", "2", "--ttl", "4", stubborn=True)
         family.exec.send_signal(signal.SIGSTOP)  # it would kill the worker
@@ -65,7 +65,7 @@ def test_exit_status_of_a_job_is_saved_later_if_the_first_write_fails(lab, tmp_p
     assert [(task["state"], task["exit_code"]) for task in job.tasks()] == [("failed", 7)]
 
 
-def test_a_job_that_ends_while_its_agent_is_away_frees_its_gpu_before_the_end_of_the_lease(
+def test_restarted_agent_promptly_frees_the_gpu_of_a_job_that_ended_meanwhile(
     make_lab, tmp_path, monkeypatch, eventually
 ):
     with make_lab() as lab:

@@ -51,7 +51,7 @@ def test_ctrl_c_aborts_a_shell_loop_of_exec_commands(shell, node):
     assert "run2" not in shell.type("\x03", shell.PROMPT)
 
 
-def test_in_a_pipeline_the_other_program_keeps_the_terminal_and_the_keys_still_work(shell, lab):
+def test_exec_in_a_pipeline_leaves_the_terminal_to_the_other_program(shell, lab):
     reader = '(read -r first; echo "[$first]"; read -r line </dev/tty; echo "<$line>"; exec cat)'
     shell.type(f"shoal exec --on home sh -c 'echo started; exec sleep 300' | {reader}\n", r"\[started\]")
     shell.type("typed\n", "<typed>")

@@ -22,6 +22,6 @@ def test_relative_cwd_is_resolved_against_the_callers_directory(lab):
     assert lab.run("--on", "away", "--cwd", "..", "pwd")[:2] == (0, bytes(lab.directory.parent) + b"\n")
 
 
-def test_jobs_keeper_process_does_not_import_psutil(lab, node):
+def test_job_monitor_process_does_not_import_psutil(lab, node):
     code, libraries, _ = lab.run("--on", node, "--publish", "maps", "--", "sh", "-c", "sleep 0.3; cat /proc/$PPID/maps")
     assert (code, b"msgpack" in libraries, b"psutil" in libraries) == (0, True, False)

@@ -48,7 +48,7 @@ def test_doctor_reports_blocked_tcp_and_the_peer_whose_labels_cannot_be_fetched(
     assert all(f"two at {two.address}" in what for what in found.values())
 
 
-def test_the_doctor_of_an_agent_on_loopback_blames_the_bind_address_and_not_the_key(network, on_host):
+def test_doctor_blames_the_bind_address_when_an_agent_on_loopback_cannot_join(network, on_host):
     seed = on_host("seed").start()
     lost = on_host("lost", gossip={"bind": "127.0.0.1:0", "seeds": [network.hosts["seed"].address]}).start()
     seed.ready()

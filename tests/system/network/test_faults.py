@@ -48,7 +48,7 @@ def all_alive(agents):
 
 
 @pytest.mark.long
-def test_packet_loss_alone_makes_no_node_fail(spread_out, network, watch, throughout, eventually):
+def test_no_node_is_declared_dead_because_of_packet_loss_alone(spread_out, network, watch, throughout, eventually):
     # With one relay and few retransmissions, the profile `local` sometimes declares a node dead at 20 % loss.
     agents = spread_out("one", "two", "three", "four", "five", "six", gossip={"profile": "lan"})
     watching = [watch(agent) for agent in agents]
@@ -91,7 +91,9 @@ def test_a_node_that_udp_does_not_reach_stays_alive_and_is_flagged_udp_broken(
     eventually(lambda: all_alive(agents) and same_everywhere(agents), "the same view on all agents")
 
 
-def test_packets_blocked_in_one_direction_make_no_node_fail(spread_out, network, watch, throughout, eventually):
+def test_no_node_is_declared_dead_when_packets_are_blocked_in_one_direction(
+    spread_out, network, watch, throughout, eventually
+):
     agents = spread_out("one", "two", "three", "four", "five")
     watching = [watch(agent) for agent in agents]
     network.cut_one_way((["one"], ["two"]))
@@ -104,7 +106,7 @@ def test_packets_blocked_in_one_direction_make_no_node_fail(spread_out, network,
     eventually(lambda: all_alive(agents) and same_everywhere(agents), "the same view on all agents")
 
 
-def test_only_the_nodes_that_cannot_send_or_receive_are_declared_dead_and_they_rejoin(
+def test_nodes_that_cannot_send_or_receive_cause_no_healthy_node_to_be_declared_dead(
     spread_out, network, watch, throughout, eventually
 ):
     """Reported as antrea#4491.

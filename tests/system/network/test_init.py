@@ -139,7 +139,7 @@ def test_a_user_s_second_machine_with_the_same_home_is_a_second_node(machine, us
     assert ".config/shoal/shoal.toml" in alpha.shoal("config", "check", user=user, HOME=str(home))
 
 
-def test_init_replaces_a_cluster_only_with_force_and_keeps_the_old_key_and_the_configuration(machine, network):
+def test_init_replaces_an_existing_cluster_only_with_force(machine, network):
     alpha = machine("alpha")
     assert "on a new machine: `shoal init`" in alpha.shoal("members", code=69)
     network.drop_where("ip saddr 10.79.0.0/16 counter drop", "ether type arp counter drop")
@@ -202,7 +202,7 @@ def behind_nat(machine, address):
     return pair
 
 
-def test_virtual_machines_join_over_their_shared_network_and_are_warned_of_their_equal_names(machine):
+def test_join_warns_when_two_virtual_machines_have_the_same_name(machine):
     alpha, beta = behind_nat(machine, "10.0.2")
     token = token_in(alpha.shoal("init", "--name", "ubuntu"))
     printed = beta.run("sh", "-c", f"{sys.executable} -m shoal.agent.cli init --name ubuntu --join {token} 2>&1")
@@ -210,7 +210,7 @@ def test_virtual_machines_join_over_their_shared_network_and_are_warned_of_their
     assert printed.endswith("joined, 2 nodes\n")
 
 
-def test_join_token_with_the_joiners_own_nat_address_fails_and_suggests_the_shared_network(machine):
+def test_join_suggests_the_shared_network_when_both_machines_have_the_same_nat_address(machine):
     alpha, beta = behind_nat(machine, "172.30.0")
     token = token_in(alpha.shoal("init", "--no-start"))
     for _again in range(2):
@@ -220,7 +220,7 @@ def test_join_token_with_the_joiners_own_nat_address_fails_and_suggests_the_shar
     assert beta.shoal("init", "--join", token, "--force", "--bind", "10.79.0.0/16").endswith("joined, 2 nodes\n")
 
 
-def test_init_and_join_suggest_the_private_network_when_the_token_has_only_the_uplink(machine):
+def test_init_and_join_suggest_the_private_network_when_the_token_has_only_the_uplink_address(machine):
     alpha, beta = machine("alpha"), machine("beta")
     link = "ip link add up0 type veth peer name end; ip link set up0 up; ip link set end up"
     alpha.run("sh", "-ec", f"{link}; ip address add 172.30.0.5/24 dev up0; ip route add default via 172.30.0.1")
@@ -262,7 +262,7 @@ def test_a_single_use_token_gives_the_key_to_one_of_four_simultaneous_joiners(ma
 
 
 @pytest.mark.long
-def test_a_join_that_fails_locally_does_not_use_up_the_token_and_an_expired_token_stops_no_agent(machine, user):
+def test_join_that_fails_locally_does_not_use_up_a_single_use_token(machine, user):
     alpha, beta = machine("alpha"), machine("beta")
     alpha.shoal("init")
     beta.shoal("init")

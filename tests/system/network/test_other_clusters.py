@@ -97,7 +97,7 @@ def rotate(shoal, key_file):
     return lambda agent: shoal("keys", "rotate", key_file("new.key", NEW), agent=agent)
 
 
-def test_a_key_rotation_under_packet_loss_completes_and_gets_no_node_declared_dead(
+def test_key_rotation_completes_under_packet_loss_without_false_death_reports(
     sealed, network, rotate, watch, eventually
 ):
     names = ("one", "two", "three", "four", "five")

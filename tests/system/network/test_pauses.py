@@ -17,9 +17,7 @@ def told(watching, kind):
     return {event["node"]["name"] for seen in watching for event in seen.events if event["event"] == kind}
 
 
-def test_an_agent_paused_for_3_s_is_not_declared_dead_and_after_30_s_it_refutes_and_suspects_nobody(
-    spread_out, watch, throughout, eventually
-):
+def test_agent_suspects_nobody_after_being_paused_with_sigstop(spread_out, watch, throughout, eventually):
     agents = *others, frozen = spread_out("one", "two", "three", "four", "frozen")
     alive = dict.fromkeys((agent.name for agent in agents), "alive")
     node_id = frozen.node_id

@@ -61,7 +61,9 @@ def test_a_killed_agent_that_restarts_after_a_second_is_never_declared_dead(lan,
     ],
     ids=["one peer", "some", "all"],
 )
-def test_a_filter_that_rejects_incoming_packets_makes_no_node_dead(lan, network, watch, throughout, share, tracking):
+def test_no_node_is_declared_dead_when_a_firewall_rejects_incoming_packets(
+    lan, network, watch, throughout, share, tracking
+):
     """A filter that rejects even answers has the effect of a cut. So the filter against all hosts lets answers pass."""
     node_id = lan[0].node_id
     watching = [watch(agent) for agent in lan[1:]]

@@ -26,7 +26,7 @@ def remembered(agent):
     return len(json.loads(peers.read_text())["value"]) if peers.exists() else 0
 
 
-def test_restart_at_another_address_causes_only_one_replaced_event_on_every_member(
+def test_every_peer_sees_a_restart_at_another_address_as_exactly_one_event(
     spread_out, network, watch, throughout, eventually
 ):
     """Uses the `wan` profile, because a restart may take seconds on a busy machine."""

@@ -45,7 +45,7 @@ def group():
     return next(entry for entry in grp.getgrall() if entry.gr_gid not in (0, os.getgid()))
 
 
-def test_a_member_of_the_group_cannot_change_facts_that_placement_uses(agents, directory, group, shoal):
+def test_non_admin_user_cannot_override_detected_hardware_labels(agents, directory, group, shoal):
     directory.chmod(0o755)
     one = agents("one", api={"group": group.gr_name}, detect={"enabled": True}).start().ready()
 

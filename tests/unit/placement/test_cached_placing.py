@@ -32,7 +32,7 @@ def view(node):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_order_after_many_changes_equals_that_on_a_new_view(view, now, seed):
+def test_cached_node_ranking_matches_a_fresh_ranking_after_many_changes(view, now, seed):
     chance = random.Random(seed)
     for _ in range(30):
         shape = Shape(chance.choice([100, 250, 300]), chance.choice([0, 1000, 4000]), chance.choice([0, 8000]), False)

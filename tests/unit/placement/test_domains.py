@@ -85,7 +85,7 @@ def test_a_spread_group_uses_a_stale_node_but_skips_an_unneeded_suspect_node(rac
     assert layout(nodes, 3, Options(spread=Spread(label="rack")), now) == {"a1": 2, "b1": 1}
 
 
-def test_a_group_that_needs_one_rack_joins_the_wait_queues_of_whole_racks_including_the_free_rack(racked, now):
+def test_claim_group_that_needs_one_rack_queues_on_all_nodes_of_each_candidate_rack(racked, now):
     names = [(f"r{rack}{at}", at or rack == 77) for rack in range(100) for at in range(4)]
     view = View.of(racked(name, gpus_taken=() if is_free else (0,)) for name, is_free in names)
     nodes = choose_wait_candidates(decided(view, SAME, now), view, GroupShape.of(4, Strategy.PACK, SAME), ())
@@ -131,9 +131,7 @@ def test_options_pickled_by_an_older_release_load_with_defaults_for_new_fields(m
         ("", "rack=a", True),
     ],
 )
-def test_a_gpu_model_named_in_the_description_applies_to_a_fallback_that_names_no_other_model(
-    racked, now, own, fallback, fits
-):
+def test_fallback_requirement_inherits_the_gpu_model_from_the_task_description(racked, now, own, fallback, fits):
     task = task_from_map({"description": "train on an H100", "requirement": own})
     options = Options(fallbacks=(parse_requirement(fallback),))
     assert place(View.of([racked("a1")]), task, policy=Policy.agent, now=now, options=options).ok == fits

@@ -82,7 +82,7 @@ def test_a_fallback_replaces_a_requirement_that_no_node_satisfies(node, now):
     assert (failed.ok, failed.fallback) == (False, None)
 
 
-def test_a_suspect_is_taken_only_when_nothing_else_fits_and_never_when_strict(node, now):
+def test_placement_uses_a_suspected_node_only_as_a_last_resort(node, now):
     suspect = node("a", {}, free=15000, state=NodeState.SUSPECT)
     view = View.of([suspect, node("b", {}, free=2000, age=500)])
     assert place(view, Task(), now=now).node.name == "b"

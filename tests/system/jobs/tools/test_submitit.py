@@ -111,7 +111,7 @@ print(json.dumps([jobs[0].result(), [error_of(job) for job in jobs[1:]], [job.jo
 
 
 @pytest.mark.big
-def test_checkpoint_completes_although_data_loaders_die_and_a_retry_resumes_from_it(user):
+def test_cancelled_job_completes_its_checkpoint_although_its_data_loaders_die(user):
     program = """
 import signal, subprocess
 

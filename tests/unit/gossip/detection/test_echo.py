@@ -9,7 +9,7 @@ def met(kit, told):
     return one, two
 
 
-def test_a_small_or_full_size_echo_request_gets_an_ack_that_is_reported_once(kit, told):
+def test_peer_acks_both_small_and_full_size_diagnostic_pings(kit, told):
     one, two = met(kit, told)
     for full in (False, True):
         number, (ping,) = one.echo(kit.id(2), 2.0, full=full)

@@ -21,14 +21,14 @@ def ack(kit, request, flags=0):
     return kit.frames.wrap(wire.pack_probe_header(wire.ACK, request, kit.speaker(2), flags, (0, bytes(8), 0, 0, 0)))
 
 
-def test_a_relayed_ack_of_a_removed_member_is_ignored(kit, probing):
+def test_forwarded_ack_does_not_restore_a_removed_member(kit, probing):
     node, request = probing
     node._core.table.remove(kit.id(2), 1.1)
     node.receive(ack(kit, request, MessageFlag.RELAYED), kit.address(3), 1.2)
     assert node.member(kit.id(2)) is None
 
 
-def test_a_probe_round_ends_quietly_if_its_target_is_removed_after_acking_over_tcp(kit, probing):
+def test_probe_timeout_does_nothing_after_the_target_was_removed(kit, probing):
     node, request = probing
     node.wake(Token(Purpose.DIRECT, number=request), 1.5)
     node.answered(Token(Purpose.FALLBACK, number=request), ack(kit, request), 1.6)
@@ -36,7 +36,7 @@ def test_a_probe_round_ends_quietly_if_its_target_is_removed_after_acking_over_t
     assert node.wake(Token(Purpose.ROUND, number=request), 2.0) == []
 
 
-def test_the_target_of_a_round_that_a_pause_interrupted_is_probed_again(kit, probing):
+def test_node_probes_a_member_again_if_a_process_pause_interrupted_the_probe(kit, probing):
     node, request = probing
     effects = node.lagged(100.0, 101.0)
     for token in (Token(Purpose.DIRECT, number=request), Token(Purpose.PROBE), Token(Purpose.ROUND, number=request)):

@@ -27,7 +27,7 @@ def drawn(order, count, now=1.0):
     return [target[0] for _ in range(count) if (target := order.next_target(now)) is not None]
 
 
-def test_every_second_probe_goes_to_the_ring_neighbour_and_the_rest_go_round_robin(ordered):
+def test_probes_alternate_between_the_next_node_by_id_and_a_round_robin_of_the_others(ordered):
     _, order = ordered(5, 2, 3, 7, 8, 9)
     targets = drawn(order, 16)
     assert targets[::2] == [7] * 8
@@ -35,7 +35,7 @@ def test_every_second_probe_goes_to_the_ring_neighbour_and_the_rest_go_round_rob
     assert sorted(turns[:4]) == sorted(turns[4:]) == [2, 3, 8, 9]
 
 
-def test_the_smallest_id_is_the_neighbour_of_the_largest(ordered):
+def test_node_with_the_largest_id_first_probes_the_node_with_the_smallest_id(ordered):
     _, order = ordered(9, 2, 3, 4)
     assert drawn(order, 1) == [2]
 
@@ -60,7 +60,7 @@ def test_a_single_other_node_is_probed_each_time(ordered):
     assert drawn(ordered(1)[1], 3) == []
 
 
-def test_in_a_flooded_member_table_every_second_probe_goes_to_a_member_that_sent_a_packet(kit, told, ordered):
+def test_real_members_get_every_second_probe_during_a_flood_of_fake_members(kit, told, ordered):
     """Otherwise a member could invent ids next to each node on the ring, so that real members are rarely probed."""
     node, order = ordered(1, 7, 8, 9)
     for invented in (2, 3, 4, 5):

@@ -24,20 +24,22 @@ def probe(**state):
         ("", "", True, RESET, False),
     ],
 )
-def test_a_round_fails_early_only_when_all_relays_and_tcp_have_failed(relays, nacks, tcp_asked, tcp, has_failed):
+def test_probe_fails_early_only_after_all_indirect_pings_and_the_tcp_ping_have_failed(
+    relays, nacks, tcp_asked, tcp, has_failed
+):
     assert (
         probe(relays=set(relays), nacks=set(nacks), tcp_outcome=tcp).have_indirect_probes_failed(tcp_asked=tcp_asked)
         is has_failed
     )
 
 
-def test_a_tcp_reset_counts_as_refused_only_if_the_ping_was_sent_and_the_target_stayed_silent():
+def test_tcp_reset_counts_as_a_closed_port_only_if_the_udp_ping_went_unanswered():
     assert probe(tcp_outcome=RESET).is_connection_refused(last_contact=10.0)
     assert not probe(tcp_outcome=RESET).is_connection_refused(last_contact=10.1)
     assert not probe(tcp_outcome=RESET, send_failed=True).is_connection_refused(last_contact=0.0)
 
 
-def test_round_trips_are_smoothed_with_the_weights_of_tcp():
+def test_round_trip_time_estimate_uses_the_same_smoothing_as_tcp():
     assert add_rtt_sample(None, 8.0) == (8.0, 4.0)
     assert add_rtt_sample((8.0, 4.0), 24.0) == (10.0, 7.0)
 
@@ -53,7 +55,7 @@ def test_round_trips_are_smoothed_with_the_weights_of_tcp():
         pytest.param((5.0, 0.0), None, 2.0, 1.5, id="time is left for relays"),
     ],
 )
-def test_the_wait_for_a_direct_ack_follows_round_trips_and_local_health(kit, own, of_all, interval, seconds):
+def test_ack_timeout_grows_with_the_round_trip_time_and_the_local_health_penalty(kit, own, of_all, interval, seconds):
     rig = Rig(kit, probe_interval=interval)
     rig.entry(2).rtt, rig.core.rtt = own, of_all
     assert direct_ack_timeout(rig.core, rig.entry(2)) == pytest.approx(seconds)

@@ -88,7 +88,7 @@ def test_a_missing_ack_does_not_delay_the_probes_of_the_other_members(bench):
     assert sorted(targets) == [2, 3, 4, 5]
 
 
-def test_a_ping_carries_the_id_generation_rank_and_incarnation_of_its_target(kit, bench, told):
+def test_ping_includes_the_senders_view_of_the_targets_status(kit, bench, told):
     two = bench(2)
     told(two.node, kit.row(2, Rank.SUSPECT, accusers=(7,), incarnation=3), sender=2)
     ping, effects = two.probe(1.0)
@@ -108,7 +108,7 @@ def test_a_direct_ack_ends_the_round_without_an_indirect_probe(bench):
     assert three.fire(effects, Purpose.DIRECT, 1.5) == []
 
 
-def test_without_a_direct_ack_three_relays_get_a_ping_request_and_tcp_is_tried(kit, bench):
+def test_missing_ack_triggers_three_indirect_pings_and_a_tcp_ping(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     assert after(effects, Purpose.DIRECT) == 0.5
@@ -122,7 +122,7 @@ def test_without_a_direct_ack_three_relays_get_a_ping_request_and_tcp_is_tried(k
 
 
 @pytest.mark.parametrize("generation", [1000, 2000])
-def test_a_relayed_ack_of_the_same_or_a_later_generation_keeps_the_target_alive(kit, bench, generation):
+def test_ack_forwarded_by_another_member_keeps_the_probed_node_alive(kit, bench, generation):
     five = bench(5)
     ping, effects = five.probe(1.0)
     five.fire(effects, Purpose.DIRECT, 1.5)
@@ -154,7 +154,7 @@ def accused(bench: Bench):
     ("outcome", "refused"),
     [(ConnectionRefused(closed=True), True), (ConnectionRefused(), False), (TimedOut(), False), (None, False)],
 )
-def test_an_accusation_is_marked_as_refused_only_after_a_tcp_reset(kit, bench, outcome, refused):
+def test_suspicion_reports_a_closed_port_only_after_a_tcp_reset(kit, bench, outcome, refused):
     five = bench(5)
     fail(five, nacks=3, tcp=outcome)
     status = accused(five)
@@ -162,7 +162,7 @@ def test_an_accusation_is_marked_as_refused_only_after_a_tcp_reset(kit, bench, o
     assert status.refused_accusers == (status.accusers if refused else ())
 
 
-def test_a_tcp_reset_does_not_count_as_refused_if_other_packets_contradict_it(kit, bench, told):
+def test_tcp_reset_does_not_count_as_a_closed_port_if_other_packets_contradict_the_reset(kit, bench, told):
     """Repeats the same round, each time with one additional event."""
 
     def refused_with(happens):
@@ -208,7 +208,7 @@ def test_an_icmp_error_is_counted_and_does_not_make_the_target_a_suspect(kit, be
     assert five.shown() is State.ALIVE
 
 
-def test_an_indirect_probe_that_started_early_is_not_repeated_at_the_ack_timeout(kit, bench):
+def test_ack_timeout_does_not_repeat_indirect_pings_that_were_already_sent(kit, bench):
     """An answer of another node triggers the indirect requests early, so the later timeout must not send them again."""
     five = bench(5)
     ping, effects = five.probe(1.0)
@@ -217,7 +217,7 @@ def test_an_indirect_probe_that_started_early_is_not_repeated_at_the_ack_timeout
     assert five.fire(effects, Purpose.DIRECT, 1.5) == []
 
 
-def test_a_failed_round_with_a_nack_makes_the_target_a_suspect(kit, bench):
+def test_node_suspects_a_silent_member_once_an_indirect_ping_returns_a_nack(kit, bench):
     five = bench(5)
     effects = fail(five, nacks=1)
     assert Changed(kit.id(five.target), ChangeKind.SUSPECTED) in effects
@@ -225,20 +225,20 @@ def test_a_failed_round_with_a_nack_makes_the_target_a_suspect(kit, bench):
     assert row.status.accusers == (kit.id(1)[:8],)
 
 
-def test_a_failed_round_without_a_nack_leaves_the_target_alive(bench):
+def test_node_does_not_suspect_a_silent_member_if_no_indirect_ping_returns_a_nack(bench):
     five = bench(5)
     fail(five, nacks=0)
     assert five.shown() is State.ALIVE
     assert five.node.counters["accusations without witness withheld"] == 1
 
 
-def test_in_a_cluster_of_two_a_failed_round_makes_the_target_a_suspect_without_a_nack(bench):
+def test_node_in_a_two_node_cluster_suspects_its_silent_peer_without_needing_a_nack(bench):
     two = bench(2)
     fail(two, nacks=0)
     assert two.shown() is State.SUSPECT
 
 
-def test_the_target_is_suspected_before_the_deadline_when_all_relays_nack_and_tcp_is_refused(bench):
+def test_node_suspects_a_member_early_once_all_indirect_pings_and_the_tcp_ping_fail(bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -278,7 +278,7 @@ def test_a_target_that_restarts_between_the_udp_and_tcp_pings_is_not_flagged_udp
     assert not five.node.member(kit.id(five.target)).udp_broken
 
 
-def test_an_ack_over_tcp_delivers_vitals_and_starts_a_sync_if_the_table_hashes_differ(kit, bench):
+def test_ack_over_tcp_starts_a_sync_if_the_member_table_hashes_differ(kit, bench):
     """A node without UDP receives no gossip. It learns what it missed only from the state that streams report."""
     five = bench(5)
     _, effects = five.probe(1.0)
@@ -306,7 +306,7 @@ def test_a_ping_over_tcp_with_a_different_table_hash_starts_a_sync(kit, bench):
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, bench):
+def test_node_still_suspects_a_silent_member_after_an_invalid_reply_to_the_tcp_ping(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -319,14 +319,14 @@ def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, 
     assert five.shown() is State.SUSPECT
 
 
-def test_a_wrong_node_reply_to_a_ping_starts_the_indirect_probe_at_once(kit, bench):
+def test_node_sends_indirect_pings_at_once_if_the_wrong_node_answers_its_ping(kit, bench):
     five = bench(5)
     ping, _ = five.probe(1.0)
     asked = five.say(wire.NOT_ME, 77, ping.request_id, 1.1)
     assert len(kit.opened(asked, PingRequest)) == 3
 
 
-def test_missing_nacks_worsen_the_local_health_and_lengthen_probe_interval_and_timeout(bench):
+def test_node_slows_its_probing_when_some_indirect_pings_get_no_reply(bench):
     five = bench(5)
     fail(five, nacks=1)
     assert five.node.health == 1  # two nacks are missing
@@ -337,7 +337,7 @@ def test_missing_nacks_worsen_the_local_health_and_lengthen_probe_interval_and_t
     assert five.node.health == 0
 
 
-def test_a_failed_round_in_which_all_relays_nack_does_not_worsen_the_local_health(bench):
+def test_failed_probe_adds_no_local_health_penalty_if_every_indirect_ping_returns_a_nack(bench):
     five = bench(5)
     fail(five, nacks=3, tcp=TimedOut())
     assert five.node.health == 0
@@ -357,7 +357,7 @@ def test_the_ack_timeout_adapts_to_the_measured_round_trip_time(bench):
     assert after(effects, Purpose.DIRECT) == pytest.approx(0.75)
 
 
-def test_a_ping_that_could_not_be_sent_makes_no_suspect_without_a_relay(kit, bench):
+def test_node_does_not_suspect_its_only_peer_when_sending_the_ping_fails(kit, bench):
     two = bench(2)
     _, effects = two.probe(1.0)
     two.node.send_failed(kit.address(2), 1.0)
@@ -366,7 +366,7 @@ def test_a_ping_that_could_not_be_sent_makes_no_suspect_without_a_relay(kit, ben
     assert two.shown() is State.ALIVE
 
 
-def test_a_relay_that_could_not_be_asked_does_not_count_as_silent(kit, bench):
+def test_failing_to_send_an_indirect_ping_request_adds_no_local_health_penalty(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -378,14 +378,14 @@ def test_a_relay_that_could_not_be_asked_does_not_count_as_silent(kit, bench):
     assert five.node.health == 0
 
 
-def test_a_ping_request_from_another_source_does_not_change_its_senders_address(kit, bench):
+def test_indirect_ping_request_from_a_new_address_does_not_change_the_senders_stored_address(kit, bench):
     three = bench(3)
     request = wire.pack_ping_request(42, kit.speaker(2, incarnation=5), (kit.id(3), 1000, 400), kit.address(3))
     three.node.receive(kit.frames.wrap(request), ("192.0.2.1", 1), 1.0)
     assert three.node.member(kit.id(2)).address == kit.address(2)
 
 
-def test_a_relay_pings_the_target_nacks_at_its_deadline_and_forwards_a_late_ack(kit, bench):
+def test_node_that_pings_for_a_peer_forwards_a_late_ack_even_after_sending_a_nack(kit, bench):
     three = bench(3)
     request = wire.pack_ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3))
     effects = three.node.receive(kit.frames.wrap(request), kit.address(2), 1.0)
@@ -399,7 +399,7 @@ def test_a_relay_pings_the_target_nacks_at_its_deadline_and_forwards_a_late_ack(
     assert (ack.request_id, ack.sender, origin) == (42, kit.speaker(3), kit.address(2))
 
 
-def test_a_relay_works_again_after_a_burst_of_requests(kit, bench):
+def test_node_serves_indirect_ping_requests_again_after_a_burst_hit_the_rate_limit(kit, bench):
     three = bench(3)
     request = kit.frames.wrap(wire.pack_ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3)))
     burst = [three.node.receive(request, kit.address(2), 1.0 + number / 100) for number in range(257)]
@@ -423,7 +423,7 @@ def ping_to(kit, target: int, generation: int = 1000, rank: Rank = Rank.ALIVE, i
     return kit.frames.wrap(header + wire.pack_ping_target(kit.id(target), generation, rank, incarnation))
 
 
-def test_the_ack_to_an_unproven_address_is_no_longer_than_the_ping(kit, bench):
+def test_ack_to_an_unverified_address_is_no_larger_than_the_ping(kit, bench):
     sole_exception = bench(1)
     ping = ping_to(kit, 1)
     ((ack, to),) = kit.opened(sole_exception.node.receive(ping, kit.address(2), 1.0), Ack)
@@ -432,13 +432,13 @@ def test_the_ack_to_an_unproven_address_is_no_longer_than_the_ping(kit, bench):
     assert all(len(data) <= len(ping) for data in sent)
 
 
-def test_a_ping_for_another_node_id_is_answered_with_not_me(kit, bench):
+def test_ping_meant_for_another_node_id_gets_a_wrong_node_reply(kit, bench):
     ((answer, _),) = kit.opened(bench(1).node.receive(ping_to(kit, 50), kit.address(2), 1.0))
     assert isinstance(answer, NotMeReply)
     assert answer.sender.node_id == kit.id(1)
 
 
-def test_a_node_that_is_pinged_as_a_suspect_refutes_in_its_ack(kit, bench):
+def test_node_raises_its_incarnation_when_a_ping_says_that_it_is_suspected(kit, bench):
     sole_exception = bench(1)
     effects = sole_exception.node.receive(ping_to(kit, 1, rank=Rank.SUSPECT), kit.address(2), 1.0)
     acks = kit.opened(effects, Ack)
@@ -446,7 +446,7 @@ def test_a_node_that_is_pinged_as_a_suspect_refutes_in_its_ack(kit, bench):
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_a_suspect_refutes_after_an_ack_that_carries_only_a_short_suspicion_notice(kit, told, refused):
+def test_node_raises_its_incarnation_when_an_ack_says_that_it_is_suspected(kit, told, refused):
     """The suspected node learns of the suspicion from the answer to its ping. A filter may block all other packets."""
     two, one = kit.node(2), kit.node(1)
     told(one, kit.row(2), sender=2)
@@ -464,13 +464,13 @@ def test_a_suspect_refutes_after_an_ack_that_carries_only_a_short_suspicion_noti
     assert two.health == (0 if refused else 1), "the health does not change because of a filter"
 
 
-def test_a_node_that_is_pinged_with_a_later_generation_raises_its_own_above_it(kit, bench):
+def test_node_raises_its_restart_counter_when_a_ping_reports_a_higher_value(kit, bench):
     sole_exception = bench(1)
     effects = sole_exception.node.receive(ping_to(kit, 1, generation=2000), kit.address(2), 1.0)
     assert kit.opened(effects, Ack)[0][0].sender.generation == 2001
 
 
-def test_isolation_begins_after_silence_and_ends_with_the_first_packet(kit, bench):
+def test_node_considers_itself_cut_off_only_while_no_packets_arrive(kit, bench):
     from shoal.gossip import Isolation
 
     five = bench(5)
@@ -488,7 +488,7 @@ def test_isolation_begins_after_silence_and_ends_with_the_first_packet(kit, benc
     assert not five.node.isolated
 
 
-def test_a_node_that_never_heard_anyone_is_not_isolated(kit):
+def test_node_that_never_had_a_peer_does_not_consider_itself_cut_off(kit):
     node = kit.node(1)
     (token,) = [e.token for e in kit.node(8).start(0.0) if isinstance(e, Wake)]
     node.wake(token, 1000.0)
@@ -509,7 +509,7 @@ def test_probes_are_counted_and_measured(bench):
     assert two.node.queued >= 0
 
 
-def test_a_node_never_chooses_itself_as_relay_after_a_packet_with_its_own_id(kit):
+def test_node_never_asks_itself_to_send_an_indirect_ping(kit):
     node = kit.node(1)
     node._core.record_sender(kit.id(1))
     assert node._parts.prober._choose_relays(kit.id(2), 0.0) == []

@@ -57,7 +57,7 @@ def test_a_leaving_node_piggybacks_its_left_status_on_its_acks(kit, rig):
     ("rank", "incarnation", "lacking_bytes", "is_told"),
     [(Rank.SUSPECT, 0, 1, True), (Rank.SUSPECT, 0, 0, False), (Rank.SUSPECT, 1, 1, False), (Rank.ALIVE, 0, 1, False)],
 )
-def test_an_ack_has_a_short_suspicion_notice_only_if_the_suspects_current_row_does_not_fit(
+def test_ack_to_a_suspect_uses_a_short_suspicion_notice_if_the_full_status_does_not_fit(
     rig, rank, incarnation, lacking_bytes, is_told
 ):
     rig.hear_of(2, rank, incarnation=incarnation)
@@ -66,7 +66,7 @@ def test_an_ack_has_a_short_suspicion_notice_only_if_the_suspects_current_row_do
 
 
 @pytest.mark.parametrize("target", [3, 7, 8], ids=["left", "without an address", "unknown"])
-def test_a_relay_nacks_at_once_if_it_cannot_ping_the_target(rig, target):
+def test_indirect_ping_request_for_a_departed_or_unknown_target_gets_an_immediate_nack(rig, target):
     rig.hear_of(3, Rank.LEFT)
     rig.add_without_address(7)
     ask_to_ping(rig, target)
@@ -74,13 +74,13 @@ def test_a_relay_nacks_at_once_if_it_cannot_ping_the_target(rig, target):
 
 
 @pytest.mark.parametrize(("wait_ms", "seconds"), [(400, 0.4), (5000, 0.5)])
-def test_a_relay_pings_without_vitals_and_waits_at_most_its_own_ack_timeout(rig, wait_ms, seconds):
+def test_node_that_pings_for_a_peer_waits_no_longer_than_its_own_ack_timeout(rig, wait_ms, seconds):
     ask_to_ping(rig, 3, wait_ms=wait_ms)
     assert ([ping.vitals for ping in rig.sent(Ping)], rig.delays(Purpose.RELAY)) == ([b""], [seconds])
 
 
 @pytest.mark.parametrize(("sender", "reply"), [(3, Ack), (4, Nack)])
-def test_a_relay_forwards_only_the_targets_ack_and_otherwise_sends_a_nack(rig, sender, reply):
+def test_node_that_pings_for_a_peer_sends_a_nack_if_the_wrong_node_acks(rig, sender, reply):
     ask_to_ping(rig, 3)
     (ping,) = rig.sent()
     rig.clear()
@@ -90,12 +90,12 @@ def test_a_relay_forwards_only_the_targets_ack_and_otherwise_sends_a_nack(rig, s
     assert [(type(message), message.request_id) for message in rig.sent()] == [(reply, REQUEST)]
 
 
-def test_a_relay_nacks_ping_requests_beyond_256_in_ten_seconds(rig):
+def test_node_serves_at_most_256_indirect_ping_requests_in_ten_seconds(rig):
     for now in [100.0] * 256 + [109.5, 110.0]:
         ask_to_ping(rig, 3, now)
     assert list(map(type, rig.sent())) == [Ping] * 256 + [Nack, Ping]
 
 
-def test_an_ack_carries_the_boot_id_only_if_the_ping_came_from_the_same_node_id(rig):
+def test_ack_includes_the_boot_id_only_if_the_pinger_has_the_same_node_id(rig):
     assert answer(rig, rig.ping(1)).items.boot_id == rig.node.identity.boot_id
     assert answer(rig, rig.ping(66)).items.boot_id == b""

@@ -50,7 +50,7 @@ def rig(kit):
 @pytest.mark.parametrize(
     ("health", "asked_at", "left"), [(0, 1.25, 0.5), (0, 1.75, 0.25), (0, 3.0, 0.0), (1, 1.5, 1.0), (1, 2.5, 0.5)]
 )
-def test_relays_get_four_fifths_of_the_time_that_is_left(rig, health, asked_at, left):
+def test_indirect_pings_get_four_fifths_of_the_remaining_probe_time(rig, health, asked_at, left):
     rig.core.health.raise_score(health)
     rig.prober.start_indirect_probe(rig.begin().request_id, asked_at)
     assert rig.delays(Purpose.ROUND) == [ask.within for ask in rig.emitted(Ask)] == [left]
@@ -64,7 +64,7 @@ def test_the_timeout_in_a_ping_request_is_capped_at_16_bits(kit):
     assert rig.sent(PingRequest)[0].wait_ms == 0xFFFF
 
 
-def test_relays_are_chosen_among_alive_members_and_the_recently_heard_are_preferred(kit):
+def test_node_asks_recently_active_members_to_send_its_indirect_pings(kit):
     rig = Rounds(kit, range(2, 30))
     for number, heard_at in {2: 20.0, 9: 20.0, 8: 19.5, 7: 18.5, 6: 10.5, 5: 9.5}.items():
         rig.hear_from(number, heard_at)
@@ -73,7 +73,7 @@ def test_relays_are_chosen_among_alive_members_and_the_recently_heard_are_prefer
     assert rig.receivers(PingRequest) in ([8, 7, 6], [8, 6, 7])
 
 
-def test_members_that_were_never_heard_serve_as_relays_if_there_are_no_others(kit):
+def test_node_requests_indirect_pings_from_members_known_only_by_gossip_as_a_last_resort(kit):
     rig = Rounds(kit, ())
     for number in (2, 3, 4, 5):
         rig.hear_of(number)
@@ -100,7 +100,7 @@ def test_a_member_without_an_address_is_not_pinged(kit):
     assert (rig.parts.diagnostic_pings.send_ping(kit.id(2), 1.0, full=False), rig.sent()) == (None, [])
 
 
-def test_a_round_ends_if_its_target_is_removed(kit, rig):
+def test_probe_ends_without_a_suspicion_if_the_target_is_removed(kit, rig):
     early, late = rig.begin(2), rig.begin(3)
     rig.prober.start_indirect_probe(late.request_id, 1.5)
     for probe in (early, late):
@@ -112,14 +112,16 @@ def test_a_round_ends_if_its_target_is_removed(kit, rig):
 @pytest.mark.parametrize(
     ("sender", "generation", "ends"), [(2, 1000, True), (2, 1001, True), (2, 999, False), (3, 1000, False)]
 )
-def test_only_an_ack_of_the_probed_generation_or_a_later_one_ends_a_round(kit, rig, sender, generation, ends):
+def test_probe_ignores_an_ack_from_another_node_or_from_an_earlier_run_of_the_target(
+    kit, rig, sender, generation, ends
+):
     probe = rig.begin()
     rig.prober.on_ack(rig.ack(sender, probe.request_id, generation=generation), kit.address(2), 1.1)
     assert probe.is_done is ends
 
 
 @pytest.mark.parametrize(("sender", "offset", "counts"), [(2, 0, True), (3, 0, False), (2, 1, False)])
-def test_over_tcp_only_the_targets_ack_to_this_ping_counts(kit, rig, sender, offset, counts):
+def test_tcp_ping_ignores_an_ack_with_the_wrong_sender_or_request_id(kit, rig, sender, offset, counts):
     request = rig.begin().request_id
     reply = kit.frames.wrap(wire.pack_probe_header(wire.ACK, request + offset, kit.speaker(sender), 0, NO_SUMMARY))
     assert (rig.prober.on_tcp_ping_outcome(request, reply, 1.6) is not None) is counts
@@ -136,9 +138,7 @@ def test_udp_failure_and_udp_recovery_of_a_member_each_emit_one_event(kit, rig):
 
 
 @pytest.mark.parametrize(("health", "delay", "is_measured"), [(0, 9.5, True), (0, 10.0, False), (1, 19.5, True)])
-def test_a_late_ack_updates_the_rtt_only_within_ten_seconds_scaled_by_local_health(
-    kit, rig, health, delay, is_measured
-):
+def test_ack_that_arrives_too_late_does_not_update_the_round_trip_time(kit, rig, health, delay, is_measured):
     rig.core.health.raise_score(health)
     probe = rig.begin()
     rig.prober.start_next_probes(1.0 + delay)
@@ -146,7 +146,7 @@ def test_a_late_ack_updates_the_rtt_only_within_ten_seconds_scaled_by_local_heal
     assert rig.entry(2).rtt == ((delay, delay / 2) if is_measured else None)
 
 
-def test_a_nack_from_a_node_that_got_no_ping_request_leads_to_no_accusation(rig):
+def test_unsolicited_nack_does_not_make_the_probed_member_a_suspect(rig):
     probe = rig.begin()
     rig.nack(probe, 7, 1.2)
     rig.fail(probe, witnesses=0)
@@ -154,7 +154,7 @@ def test_a_nack_from_a_node_that_got_no_ping_request_leads_to_no_accusation(rig)
 
 
 @pytest.mark.parametrize("news", [{"rank": Rank.LEFT}, {"generation": 1001}])
-def test_a_target_that_left_or_restarted_during_the_round_is_not_accused(rig, news):
+def test_node_does_not_suspect_a_member_that_left_or_restarted_during_the_probe(rig, news):
     probe = rig.begin()
     rig.hear_of(2, **news)
     rig.fail(probe)
@@ -162,14 +162,14 @@ def test_a_target_that_left_or_restarted_during_the_round_is_not_accused(rig, ne
 
 
 @pytest.mark.parametrize(("quiet_until", "accusations"), [(2.0, 1), (2.1, 0)])
-def test_a_node_accuses_nobody_just_after_a_pause(rig, quiet_until, accusations):
+def test_node_suspects_nobody_just_after_its_own_process_was_paused(rig, quiet_until, accusations):
     rig.core.no_accusations_until = quiet_until
     rig.fail(rig.begin())
     assert (rig.accusations, rig.core.counters["accusations of a refusal"]) == (accusations, 0)
 
 
 @pytest.mark.parametrize(("silence", "accusations"), [(7.5, 0), (8.0, 1)])
-def test_an_isolated_node_suspects_a_peer_only_after_twice_the_minimum_suspicion_timeout(kit, silence, accusations):
+def test_cut_off_node_waits_twice_the_minimum_suspicion_timeout_before_suspecting_a_peer(kit, silence, accusations):
     rig = Rounds(kit, [2])
     rig.core.health.isolated = True
     rig.fail(rig.begin(now=silence - 1))
@@ -177,7 +177,7 @@ def test_an_isolated_node_suspects_a_peer_only_after_twice_the_minimum_suspicion
 
 
 @pytest.mark.parametrize(("suspects", "accusations"), [((), 0), ((2,), 0), ((3,), 1), ((2, 3), 1)])
-def test_an_accusation_needs_a_nack_as_long_as_a_third_node_is_alive(kit, suspects, accusations):
+def test_node_needs_a_nack_to_suspect_a_member_as_long_as_a_third_node_is_alive(kit, suspects, accusations):
     rig = Rounds(kit, [2, 3])
     for number in suspects:
         rig.hear_of(number, Rank.SUSPECT)
@@ -195,7 +195,7 @@ def test_an_accusation_needs_a_nack_as_long_as_a_third_node_is_alive(kit, suspec
         pytest.param(5, Rank.ALIVE, True, 0, 0, id="a sweep without a witness"),
     ],
 )
-def test_the_limit_of_unconfirmed_suspicions_blocks_new_suspicions_except_in_fake_member_probing(
+def test_node_stops_suspecting_more_members_at_its_limit_of_unconfirmed_suspicions(
     rig, unconfirmed, rank, is_sweeping, witnesses, accusations
 ):
     for number in range(10, 10 + unconfirmed):
@@ -208,7 +208,7 @@ def test_the_limit_of_unconfirmed_suspicions_blocks_new_suspicions_except_in_fak
 
 
 @pytest.mark.parametrize(("is_called", "heard_at", "accusations"), [(True, 1.1, 0), (True, 1.0, 1), (False, 1.1, 1)])
-def test_any_packet_of_the_target_prevents_an_accusation_only_in_suspicion_triggered_probes(
+def test_mass_failure_check_does_not_suspect_a_member_that_sent_any_packet_during_the_probe(
     rig, is_called, heard_at, accusations
 ):
     probe = rig.begin()
@@ -219,9 +219,7 @@ def test_any_packet_of_the_target_prevents_an_accusation_only_in_suspicion_trigg
 
 
 @pytest.mark.parametrize(("is_called", "nack_at", "accusations"), [(True, 6.5, 1), (True, 7.0, 0), (False, 3.0, 0)])
-def test_a_nack_up_to_three_intervals_late_causes_an_accusation_only_in_suspicion_triggered_probes(
-    kit, is_called, nack_at, accusations
-):
+def test_mass_failure_check_accepts_a_nack_up_to_three_probe_intervals_late(kit, is_called, nack_at, accusations):
     rig = Rounds(kit, probe_interval=2.0)
     probe = rig.begin()
     probe.is_roll_call = is_called
@@ -234,7 +232,7 @@ def test_a_nack_up_to_three_intervals_late_causes_an_accusation_only_in_suspicio
 @pytest.mark.parametrize(
     ("is_called", "rank", "calls"), [(True, Rank.SUSPECT, 1), (True, Rank.ALIVE, 0), (False, Rank.SUSPECT, 0)]
 )
-def test_suspicion_triggered_probing_is_repeated_if_the_probe_of_a_suspect_got_no_nack(rig, is_called, rank, calls):
+def test_mass_failure_check_runs_again_if_probing_a_suspect_returned_no_nack(rig, is_called, rank, calls):
     rig.hear_of(2, rank)
     probe = rig.begin()
     probe.is_roll_call = is_called
@@ -243,7 +241,7 @@ def test_suspicion_triggered_probing_is_repeated_if_the_probe_of_a_suspect_got_n
 
 
 @pytest.mark.parametrize(("witnesses", "heard_at", "change"), [(0, 1.0, 0), (0, 1.1, 3), (1, 1.0, 1), (3, 1.0, -3)])
-def test_missing_nacks_worsen_the_local_health_unless_nothing_was_heard(rig, witnesses, heard_at, change):
+def test_missing_nacks_add_a_local_health_penalty_only_if_other_packets_still_arrive(rig, witnesses, heard_at, change):
     rig.core.health.raise_score(4)
     probe = rig.begin()
     rig.core.health.record_contact(heard_at)
@@ -251,7 +249,7 @@ def test_missing_nacks_worsen_the_local_health_unless_nothing_was_heard(rig, wit
     assert rig.node.health == 4 + change
 
 
-def test_a_silent_relay_worsens_the_local_health_only_once_until_it_is_heard_again(rig):
+def test_member_that_keeps_ignoring_indirect_ping_requests_adds_only_one_local_health_penalty(rig):
     for now, health in [(1.0, 3), (3.0, 4)]:
         probe = rig.begin(now=now)
         rig.hear_from(3, now + 0.1)
@@ -259,7 +257,7 @@ def test_a_silent_relay_worsens_the_local_health_only_once_until_it_is_heard_aga
         assert rig.node.health == health
 
 
-def test_the_missing_nack_of_a_relay_that_became_a_suspect_does_not_worsen_the_local_health(rig):
+def test_missing_nack_from_a_suspected_member_adds_no_local_health_penalty(rig):
     probe = rig.begin()
     rig.prober.start_indirect_probe(probe.request_id, 1.5)
     rig.hear_of(5, Rank.SUSPECT)
@@ -268,7 +266,7 @@ def test_the_missing_nack_of_a_relay_that_became_a_suspect_does_not_worsen_the_l
 
 
 @pytest.mark.parametrize(("now", "witnesses", "is_sweeping"), [(30.5, 1, True), (30.0, 1, False), (30.5, 0, False)])
-def test_nine_failed_probes_of_long_silent_members_start_extra_probing_if_relays_nack(rig, now, witnesses, is_sweeping):
+def test_node_starts_extra_probing_after_nine_failed_probes_of_long_silent_members(rig, now, witnesses, is_sweeping):
     for _ in range(9):
         assert not rig.prober._sweep.is_running
         rig.fail(rig.begin(now=now), witnesses=witnesses)
@@ -277,7 +275,7 @@ def test_nine_failed_probes_of_long_silent_members_start_extra_probing_if_relays
 
 
 @pytest.mark.parametrize(("now", "goes_on"), [(1.0, True), (40.0, False)])
-def test_extra_probing_is_slowed_only_by_an_ack_from_a_long_silent_member(kit, rig, now, goes_on):
+def test_ack_from_a_recently_active_member_does_not_stop_the_extra_probing_of_silent_members(kit, rig, now, goes_on):
     rig.start_sweep()
     rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request_id), kit.address(2), now)
     assert rig.prober._sweep.is_running is goes_on
@@ -286,9 +284,7 @@ def test_extra_probing_is_slowed_only_by_an_ack_from_a_long_silent_member(kit, r
 @pytest.mark.parametrize(
     ("is_sweeping", "now", "rows", "relays"), [(True, 40.0, 0, 1), (True, 1.0, 1, 3), (False, 40.0, 1, 3)]
 )
-def test_an_extra_probe_of_a_long_silent_member_piggybacks_no_updates_and_uses_only_one_relay(
-    rig, is_sweeping, now, rows, relays
-):
+def test_extra_probe_of_a_long_silent_member_requests_only_one_indirect_ping(rig, is_sweeping, now, rows, relays):
     if is_sweeping:
         rig.start_sweep()
     rig.hear_of(7)
@@ -296,12 +292,12 @@ def test_an_extra_probe_of_a_long_silent_member_piggybacks_no_updates_and_uses_o
     assert (len(rig.sent(Ping)[0].items.rows), len(rig.sent(PingRequest))) == (rows, relays)
 
 
-def test_a_nack_for_no_known_round_is_ignored(kit, rig):
+def test_nack_with_an_unknown_request_id_is_ignored(kit, rig):
     rig.prober.on_nack(Nack(12345, kit.speaker(3), 0, MessageItems()), 1.0)
     assert rig.core.take_effects() == []
 
 
-def test_missing_nacks_do_not_worsen_the_local_health_of_a_node_that_never_got_a_packet(kit):
+def test_missing_nacks_add_no_local_health_penalty_before_the_node_has_received_any_packet(kit):
     rig = Rounds(kit, ())
     for number in (2, 3):
         rig.hear_of(number)
@@ -309,7 +305,7 @@ def test_missing_nacks_do_not_worsen_the_local_health_of_a_node_that_never_got_a
     assert rig.node.health == 0
 
 
-def test_a_late_nack_after_a_late_ack_leads_to_no_accusation_in_a_suspicion_triggered_probe(kit, rig):
+def test_mass_failure_check_ignores_a_late_nack_once_the_target_has_acked(kit, rig):
     probe = rig.begin()
     probe.is_roll_call = True
     rig.fail(probe, witnesses=0)
@@ -318,14 +314,14 @@ def test_a_late_nack_after_a_late_ack_leads_to_no_accusation_in_a_suspicion_trig
     assert rig.accusations == 0
 
 
-def test_after_a_send_error_to_one_relay_nacks_are_expected_only_from_the_others(kit, rig):
+def test_node_expects_no_nack_from_a_member_after_sending_the_indirect_ping_request_failed(kit, rig):
     probe = rig.begin()
     rig.prober.start_indirect_probe(probe.request_id, 1.5)
     rig.prober.on_send_error(kit.address(3))
     assert probe.relays == {kit.id(4), kit.id(5)}
 
 
-def test_a_round_ends_if_its_target_loses_its_address(kit, rig):
+def test_probe_ends_if_the_targets_address_becomes_unknown(kit, rig):
     probe = rig.begin()
     rig.parts.member_updater.merge_row(MemberRow(kit.status(2, incarnation=1)._replace(address=None)), kit.id(3), 1.2)
     rig.prober.start_indirect_probe(probe.request_id, 1.5)
@@ -340,7 +336,7 @@ def fail_unsent(rig, now, *, witnesses=1):
 
 
 @pytest.mark.parametrize(("interval", "later", "accusations"), [(1.0, 14.5, 0), (1.0, 15.0, 1), (2.0, 29.5, 0)])
-def test_rounds_with_a_send_error_and_a_nack_accuse_after_15_probe_intervals(kit, interval, later, accusations):
+def test_node_suspects_a_member_after_15_probe_intervals_of_send_errors(kit, interval, later, accusations):
     rig = Rounds(kit, probe_interval=interval)
     for now in (1.0, 5.0, 1.0 + later):
         fail_unsent(rig, now)
@@ -348,13 +344,13 @@ def test_rounds_with_a_send_error_and_a_nack_accuse_after_15_probe_intervals(kit
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
-def test_a_round_with_a_send_error_and_no_nack_neither_starts_the_grace_period_nor_accuses(rig, first, second):
+def test_send_errors_do_not_count_against_a_member_unless_an_indirect_ping_returns_a_nack(rig, first, second):
     fail_unsent(rig, 1.0, witnesses=first)
     fail_unsent(rig, 30.0, witnesses=second)
     assert rig.accusations == 0
 
 
-def test_a_round_with_a_send_error_confirms_no_suspicion_within_the_grace_period(rig):
+def test_single_send_error_does_not_confirm_another_nodes_suspicion(rig):
     rig.hear_of(2, Rank.SUSPECT)
     fail_unsent(rig, 1.0)
     assert rig.accusations == 0
@@ -376,7 +372,7 @@ SIGNS_OF_LIFE = {
 
 
 @pytest.mark.parametrize("sign", SIGNS_OF_LIFE)
-def test_a_sign_of_life_restarts_the_grace_period_before_an_unroutable_member_is_suspected(rig, sign):
+def test_sign_of_life_restarts_the_grace_period_of_a_member_with_send_errors(rig, sign):
     fail_unsent(rig, 1.0)
     SIGNS_OF_LIFE[sign](rig)
     fail_unsent(rig, 30.0)

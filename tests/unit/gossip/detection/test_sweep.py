@@ -27,40 +27,40 @@ def after(node, failures):
 @pytest.mark.parametrize(
     ("failures", "probes"), [(FAILURES_TO_START, 0), (FAILURES_TO_START + 3, 3), (1000, MAX_PROBES)]
 )
-def test_a_sweep_sends_more_probes_after_more_failed_rounds_up_to_a_limit(node, failures, probes):
+def test_number_of_extra_probes_grows_with_the_failed_probes_up_to_a_limit(node, failures, probes):
     assert len(after(node, failures).next_targets(1.0)) == probes
 
 
-def test_a_sweep_probes_each_silent_member_in_turn_and_no_other_member(kit, node):
+def test_extra_probes_go_only_to_silent_members_in_turn(kit, node):
     sweep = after(node, 1000)
     assert sweep.next_targets(1.0) + sweep.next_targets(1.0) == [kit.id(number) for number in UNHEARD]
 
 
-def test_two_acks_of_silent_members_stop_a_sweep(node):
+def test_extra_probing_stops_after_two_silent_members_ack(node):
     sweep = after(node, 1000)
     sweep.on_probe_acked()
     sweep.on_probe_acked()
     assert sweep.next_targets(1.0) == []
 
 
-def test_a_sweep_stops_when_all_silent_members_are_suspects(kit, told, node):
+def test_extra_probing_stops_when_all_silent_members_are_suspected(kit, told, node):
     sweep = after(node, 1000)
     for number in UNHEARD:
         told(node, kit.row(number, Rank.SUSPECT, accusers=(9,)))
     assert (sweep.next_targets(1.0), sweep.is_running) == ([], False)
 
 
-def test_a_sweep_probes_a_member_whose_last_packet_is_30_s_old(kit, node):
+def test_extra_probing_includes_a_member_that_has_been_silent_for_30_s(kit, node):
     assert kit.id(9) in after(node, 1000).next_targets(1.0 + SILENT_SECONDS)
 
 
-def test_an_ack_halves_the_failure_count_of_a_sweep(node):
+def test_ack_halves_the_failure_count_that_drives_extra_probing(node):
     sweep = after(node, 2 * (FAILURES_TO_START + 3))
     sweep.on_probe_acked()
     assert len(sweep.next_targets(1.0)) == 3
 
 
-def test_a_sweep_continues_while_one_silent_member_remains(kit):
+def test_extra_probing_continues_while_one_silent_member_remains(kit):
     rig = Rig(kit, [3, 4, 5])
     rig.hear_of(2)
     sweep = after(rig.node, 1000)

@@ -73,13 +73,13 @@ def test_deltas_are_applied_in_any_order_without_a_pull(kit, node, batch, hear):
     assert (pulls(node), node.queued) == ([], 0)
 
 
-def test_a_delta_with_a_missing_base_triggers_a_pull_even_if_an_older_delta_arrives(kit, node, batch, hear):
+def test_node_fetches_the_full_data_if_it_lacks_the_base_version_of_a_delta(kit, node, batch, hear):
     hear(3, batch(3))
     hear(4, batch(1))
     assert pulls(node) == [kit.address(3)]
 
 
-def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
+def test_node_fetches_the_full_data_if_a_delta_is_a_decompression_bomb(kit, node, hear):
     bomb = make_delta(kit.id(2), RUNTIMES, None, kit.section(bytes(MAX_SECTION_BYTES)))
     hear(2, items.pack_batch(DeltaBatch(1, ORIGIN, (bomb,))))
     assert (dict(node.member(kit.id(2)).sections), pulls(node)) == ({}, [kit.address(2)])
@@ -89,19 +89,19 @@ def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
     ("end", "arcs"),
     [(6, []), (8, [(6, 7), (7, 8)]), (3, [(6, 8), (8, 1), (1, 3)]), (5, [(4, None), (6, 9), (9, 3), (3, 5)])],
 )
-def test_a_relay_forwards_a_batch_once_and_splits_its_arc_of_the_ring_among_the_receivers(kit, batch, hear, end, arcs):
+def test_node_forwards_a_batch_of_updates_down_the_broadcast_tree_only_once(kit, batch, hear, end, arcs):
     parts = batch(1), items.pack_item(items.ARC, kit.id(end))
     sent = [(to, message.items.arc_end) for message, to in kit.opened(hear(4, *parts))]
     assert sent == [(kit.address(first), last and kit.id(last)) for first, last in arcs]
     assert hear(4, *parts) == []
 
 
-def test_a_relay_forwards_a_batch_to_the_only_member_in_its_ring_range(kit, batch, hear):
+def test_node_forwards_a_batch_of_updates_to_the_only_member_of_its_broadcast_subtree(kit, batch, hear):
     ((message, to),) = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(7))))
     assert (message.items.batch.number, to) == (1, kit.address(6))
 
 
-def test_a_suspect_is_not_chosen_to_relay_a_batch(kit, node, batch, hear, told):
+def test_node_skips_suspected_members_when_forwarding_a_batch_of_updates(kit, node, batch, hear, told):
     told(node, kit.row(6, Rank.SUSPECT, accusers=(2,)), sender=2)
     sent = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(9))))
     assert [to for _, to in sent] == [kit.address(7), kit.address(8)]
@@ -114,7 +114,7 @@ def collected(kit, hear, owner, size, now):
     return [effect for effect in effects if isinstance(effect, Wake)]
 
 
-def test_a_batching_node_does_not_choose_a_suspect_as_the_root_of_its_broadcast_tree(kit, node, hear, told):
+def test_broadcast_tree_never_starts_at_a_suspected_member(kit, node, hear, told):
     for number in (1, 3, 4, 6, 7, 8, 9):
         told(node, kit.row(number, Rank.SUSPECT, accusers=(2,)), sender=2)
     for now in (1.0, 1.5, 2.0):
@@ -122,7 +122,7 @@ def test_a_batching_node_does_not_choose_a_suspect_as_the_root_of_its_broadcast_
         assert [to for _, to in kit.opened(node.wake(timer.token, now))] == [kit.address(2)]
 
 
-def test_only_a_full_batch_is_sent_before_the_next_gossip_tick(kit, node, hear):
+def test_batch_of_updates_waits_for_the_next_gossip_tick_unless_the_batch_is_full(kit, node, hear):
     (timer,) = collected(kit, hear, 2, 10, 1.0)
     node.wake(timer.token, 1.0)
     timers = [*collected(kit, hear, 3, 600, 1.0), *collected(kit, hear, 4, 600, 1.0)]
@@ -130,7 +130,7 @@ def test_only_a_full_batch_is_sent_before_the_next_gossip_tick(kit, node, hear):
 
 
 @pytest.mark.parametrize(("now", "offers"), [(1.49, 0), (1.4995, 1)])
-def test_a_delta_is_resent_to_the_batching_node_even_if_the_retry_timer_fires_slightly_early(kit, node, now, offers):
+def test_node_resends_its_update_even_if_the_retry_timer_fires_slightly_early(kit, node, now, offers):
     node._parts.direct_updater._offers.offer_to_collector(
         make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
     )
@@ -139,7 +139,7 @@ def test_a_delta_is_resent_to_the_batching_node_even_if_the_retry_timer_fires_sl
 
 
 @pytest.mark.parametrize(("waited", "offers"), [(0.25, 1), (0.35, 0)])
-def test_resending_a_delta_is_delayed_only_if_the_batching_node_reports_a_long_queue(kit, node, hear, waited, offers):
+def test_node_delays_resending_its_update_while_the_aggregator_reports_a_long_queue(kit, node, hear, waited, offers):
     node._parts.direct_updater._offers.offer_to_collector(
         make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
     )
@@ -149,7 +149,7 @@ def test_resending_a_delta_is_delayed_only_if_the_batching_node_reports_a_long_q
     assert len(kit.opened(node.wake(timer.token, 1.5))) == offers
 
 
-def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, hear):
+def test_node_stays_within_its_traffic_budget_when_forwarding_a_flood_of_batches(kit, node, hear):
     node.move(("fd00::5", 7931), 0.0)
     node._core.sends_address = True
     sizes = []
@@ -171,7 +171,7 @@ def test_a_member_requests_each_missing_batch_only_once(kit, batch, hear):
     assert hear(4, held) == []
 
 
-def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch, hear):
+def test_node_resends_a_batch_only_after_the_requester_echoes_an_anti_spoofing_cookie(kit, batch, hear):
     hear(2, batch(1))
     missed = items.pack_batch_numbers(items.MISSED, [1])
     (reply,) = hear(3, missed)
@@ -183,7 +183,7 @@ def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch
     assert (repeated.items.batch.number, repeated.items.arc_end, to) == (1, None, kit.address(3))
 
 
-def test_a_node_batches_a_submitted_delta_only_if_the_sender_owns_that_delta(kit, node, hear):
+def test_aggregator_ignores_an_update_that_one_node_submits_for_another_node(kit, node, hear):
     deltas = {number: make_delta(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
     effects = []
     for sender, owner in ((2, 2), (3, 3), (3, 4)):
@@ -219,6 +219,6 @@ GOOD = SectionDelta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
     ],
     ids=range(9),
 )
-def test_malformed_or_oversized_items_are_refused(data):
+def test_parser_rejects_malformed_or_oversized_batch_messages(data):
     with pytest.raises(WireError):
         item_parser.parse_items(data, 0)

@@ -90,7 +90,7 @@ def tick_after(effects):
     return timer.after
 
 
-def test_an_idle_node_gossips_an_update_at_once_also_to_its_successor_and_then_at_each_tick(kit, told):
+def test_idle_node_gossips_a_new_update_without_waiting_for_the_next_tick(kit, told):
     node = with_members(kit, told, 60)
     assert tick_after(told(node, kit.row(30, incarnation=1), now=110.0)) == 0
     effects = node.wake(TICK, 110.0)
@@ -113,13 +113,13 @@ def gossiped_heads(kit, node):
         (SectionVersion(SectionKind.TRANSIENT, 1, section_digest(TRANSIENT_MARK)), {"rank": Rank.LEFT}, True),
     ],
 )
-def test_a_gossiped_row_omits_its_section_versions_if_only_the_member_status_changed(kit, told, head, status, is_named):
+def test_gossip_omits_a_members_metadata_versions_if_only_its_status_changed(kit, told, head, status, is_named):
     node = with_members(kit, told, 9, (head,))
     told(node, kit.row(2, section_versions=(head,), **status), now=110.0)
     assert gossiped_heads(kit, node) == ((head,) if is_named else ())
 
 
-def test_a_suspicion_does_not_hide_a_new_section_that_is_still_queued(kit, told):
+def test_gossip_still_announces_a_members_new_metadata_after_the_member_becomes_a_suspect(kit, told):
     node = with_members(kit, told, 9)
     told(node, kit.row(2, section_versions=(RECORD,)), now=110.0)
     told(node, kit.row(2, Rank.SUSPECT, accusers=(5,)), now=110.0)

@@ -40,7 +40,7 @@ def waits(effects):
     return [effect.after for effect in effects if isinstance(effect, Wake) and effect.token == DUE]
 
 
-def test_each_alive_member_gets_an_update_once_and_nothing_is_queued(kit, among, told):
+def test_direct_update_goes_once_to_each_alive_member_and_bypasses_the_gossip_queue(kit, among, told):
     node = among(3)
     told(node, kit.row(4, Rank.SUSPECT, accusers=(2,)), sender=2)
     node._parts.broadcaster.clear()
@@ -64,7 +64,7 @@ def test_rapid_changes_apply_locally_at_once_and_are_sent_in_one_datagram(kit, a
     ]
 
 
-def test_after_receiving_a_direct_update_a_node_delays_its_own_update_until_the_tick_ends(kit, among):
+def test_node_delays_its_own_update_to_the_end_of_the_tick_after_receiving_a_peers_update(kit, among):
     node = among(2)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
@@ -73,7 +73,7 @@ def test_after_receiving_a_direct_update_a_node_delays_its_own_update_until_the_
 
 
 @pytest.mark.parametrize(("heard_at", "wait"), [(1.17, []), (1.19, [0.14]), (1.21, [0.16])])
-def test_a_direct_update_received_near_the_end_of_a_tick_starts_a_new_send_delay(kit, among, heard_at, wait):
+def test_peers_update_near_the_end_of_a_tick_restarts_the_nodes_own_send_delay(kit, among, heard_at, wait):
     node = among(2)
     for sender, now in ((2, 1.0), (3, heard_at)):
         node.receive(
@@ -82,7 +82,7 @@ def test_a_direct_update_received_near_the_end_of_a_tick_starts_a_new_send_delay
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.25)) == pytest.approx(wait)
 
 
-def test_a_worker_update_is_sent_at_once_and_flushes_the_delayed_claims_update(kit, among):
+def test_urgent_worker_update_also_carries_the_delayed_claims_update(kit, among):
     node = among(1)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert sent(kit, node.publish_directly(CLAIMS, b"mine", 1.05)) == []
@@ -91,7 +91,7 @@ def test_a_worker_update_is_sent_at_once_and_flushes_the_delayed_claims_update(k
     assert node.wake(DUE, 1.2) == []
 
 
-def test_sections_that_together_exceed_a_datagram_are_sent_one_after_the_other(kit, among):
+def test_two_updates_too_large_for_one_datagram_are_sent_separately(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"first", 1.0)
     for kind in (RUNTIMES, CLAIMS):
@@ -101,7 +101,7 @@ def test_sections_that_together_exceed_a_datagram_are_sent_one_after_the_other(k
     assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) <= DATAGRAM_BYTES
 
 
-def test_a_pending_update_survives_a_new_node_id_and_does_not_overwrite_newer_state(among):
+def test_pending_update_survives_a_change_of_the_node_id(among):
     node = among(1)
     node.publish_directly(CLAIMS, b"one", 1.0)
     node.publish_directly(CLAIMS, b"two", 1.01)
@@ -119,7 +119,7 @@ def test_a_direct_update_is_sent_to_32_members_at_a_time(kit, among):
     assert len({to for effects in slices for _, to in sent(kit, effects)}) == 70
 
 
-def test_an_urgent_update_reaches_members_beyond_the_first_32_before_the_claims_timer_fires(kit, among):
+def test_urgent_update_reaches_all_40_members_without_waiting_for_a_delayed_update(kit, among):
     node = among(40)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
@@ -147,9 +147,7 @@ def test_many_member_ids_at_one_address_get_only_one_datagram(kit, among):
     ],
     ids=["alone", "largest", "too many", "compressible", "too long", "incompressible"],
 )
-def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_too_large(
-    kit, among, others, payload, is_direct
-):
+def test_node_sends_no_direct_update_if_the_payload_or_the_cluster_is_too_large(kit, among, others, payload, is_direct):
     node = kit.node(1)
     for number in range(others):
         node.meet(
@@ -162,7 +160,7 @@ def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_
         node.publish_directly(CLAIMS, bytes(20_000), 1001.0)
 
 
-def test_a_receiver_stores_the_newest_direct_update_and_forwards_only_its_version_and_digest(kit, among):
+def test_receiver_of_a_direct_update_passes_on_only_the_version_and_digest(kit, among):
     node = among(2)
     for version, payload in ((2, b"new"), (1, b"late")):
         update = items.pack_section_updates([SectionUpdate(CLAIMS, version, payload)])
@@ -174,7 +172,7 @@ def test_a_receiver_stores_the_newest_direct_update_and_forwards_only_its_versio
     )
 
 
-def test_an_advertised_version_is_pulled_from_the_advertiser_unless_it_arrives(kit, among):
+def test_node_fetches_a_missed_update_from_the_peer_that_announced_the_version(kit, among):
     node = among(3)
     adverts = [
         items.pack_advert(SectionAdvert(kit.id(owner), 1000, SectionVersion(CLAIMS, 1, items.section_digest(b"x"))))
@@ -215,6 +213,6 @@ def deflated(data):
     ],
     ids=range(11),
 )
-def test_malformed_or_oversized_items_are_refused(data):
+def test_parser_rejects_malformed_or_oversized_direct_updates(data):
     with pytest.raises(WireError):
         item_parser.parse_items(data, 0)

@@ -28,7 +28,7 @@ def node(kit, told) -> Node:
     return node
 
 
-def test_a_published_section_is_gossiped_at_once_with_its_owners_row(kit, node):
+def test_node_gossips_newly_published_metadata_at_once(kit, node):
     effects = node.publish(RECORD, b"labels", 1.0)
     assert Changed(kit.id(1), ChangeKind.SECTION, RECORD) in effects
     for message, _ in kit.opened(effects, GossipMessage):
@@ -41,14 +41,14 @@ def test_a_published_section_is_gossiped_at_once_with_its_owners_row(kit, node):
 
 
 @pytest.mark.parametrize("size", [0, 1, MAX_GOSSIPED_SECTION_BYTES, MAX_GOSSIPED_SECTION_BYTES + 1, MAX_SECTION_BYTES])
-def test_a_section_of_any_size_up_to_the_limit_is_accepted_and_leaves_the_gossip_queue(node, size):
+def test_gossip_queue_drains_after_publishing_metadata_of_any_allowed_size(node, size):
     node.publish(RECORD, bytes(size), 1.0)
     for number in range(40):
         node._parts.broadcaster.gossip_now(2.0 + number, 3)
     assert len(node._parts.broadcaster) == 0
 
 
-def test_publishing_a_section_over_the_size_limit_raises_and_stores_nothing(node):
+def test_publishing_metadata_over_the_size_limit_raises_and_stores_nothing(node):
     with pytest.raises(SectionTooLarge, match="16385"):
         node.publish(RECORD, bytes(MAX_SECTION_BYTES + 1), 1.0)
     assert RECORD not in node.me.sections
@@ -58,25 +58,25 @@ def arrive(kit, node, held: Section, number: int = 2, now: float = 1.0):
     return node.receive(kit.gossip(9, items.pack_section(kit.id(number), RECORD, held)), kit.address(9), now)
 
 
-def test_a_newer_section_is_stored_reported_and_gossiped_and_an_older_one_is_ignored(kit, node):
+def test_node_keeps_the_newer_of_two_versions_of_a_members_metadata(kit, node):
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in arrive(kit, node, section(b"new", 2))
     assert (kit.id(2), RECORD) in node._parts.broadcaster.sections
     assert arrive(kit, node, section(b"old", 1)) == []
     assert node.member(kit.id(2)).sections[RECORD].payload == b"new"
 
 
-def test_a_section_of_an_unknown_generation_is_ignored(kit, node):
+def test_node_ignores_metadata_from_an_unknown_run_of_a_member(kit, node):
     assert arrive(kit, node, section(b"new", generation=2000)) == []
     assert not node.member(kit.id(2)).sections
 
 
-def test_a_section_of_an_unknown_kind_is_stored(kit, node):
+def test_node_stores_member_metadata_of_an_unknown_kind(kit, node):
     data = items.pack_section(kit.id(2), 12, section(b"future"))
     node.receive(kit.gossip(9, data), kit.address(9), 1.0)
     assert node.member(kit.id(2)).sections[12].payload == b"future"
 
 
-def test_a_section_that_arrives_without_a_row_is_listed_in_its_owners_row(kit, node):
+def test_node_lists_a_members_metadata_version_even_if_only_the_payload_arrived(kit, node):
     """So its owner hears of a forged one. It once stayed in the views of those that the forger told."""
     lie = section(b"cordoned", 3)
     node.receive(kit.gossip(9, items.pack_section(kit.id(2), 2, lie)), kit.address(9), 1.0)
@@ -91,7 +91,7 @@ def pull_timers(effects):
     return [(e.token, e.after) for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PULL]
 
 
-def test_hundreds_of_missing_sections_need_only_a_few_pull_timers(kit, node):
+def test_fetching_hundreds_of_missing_metadata_entries_needs_only_a_few_timers(kit, node):
     """One timer for each, which looked at all of them, took an agent 20 s after a push of 7 KB."""
     section_versions = tuple(SectionVersion(kind, 1, bytes([kind]) * 8) for kind in range(1, 16))
     rows = [items.pack_row(kit.row(number, section_versions=section_versions)) for number in range(20, 60)]
@@ -105,7 +105,7 @@ def test_hundreds_of_missing_sections_need_only_a_few_pull_timers(kit, node):
     assert looks <= 40
 
 
-def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_other_members(kit, node, told):
+def test_node_fetches_missing_metadata_from_another_member_if_the_first_fetch_fails(kit, node, told):
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), sender=9, now=1.0))
     assert 0.4 <= wait <= 0.8 + 0.1
@@ -127,7 +127,7 @@ def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_ot
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in effects
 
 
-def test_updates_of_another_section_do_not_postpone_a_pull(kit, node, told):
+def test_updates_of_other_metadata_do_not_postpone_fetching_missing_metadata(kit, node, told):
     """For a node that changes often, a restarted wait would delay the missing section again and again."""
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), now=1.0))
@@ -138,14 +138,14 @@ def test_updates_of_another_section_do_not_postpone_a_pull(kit, node, told):
     assert WantedSection(kit.id(2), 1000, RECORD, 4) in wire.decode_message(kit.frames.unwrap(ask.payload)).items.wants
 
 
-def test_a_missing_section_that_arrives_by_gossip_is_not_pulled(kit, node, told):
+def test_node_cancels_a_planned_fetch_when_the_metadata_arrives_by_gossip(kit, node, told):
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), now=1.0))
     arrive(kit, node, wanted)
     assert [e for e in node.wake(token, 1.0 + wait) if isinstance(e, Ask)] == []
 
 
-def test_a_section_with_the_same_digest_in_a_new_generation_is_not_pulled(kit, node, told):
+def test_node_does_not_refetch_unchanged_metadata_after_a_member_restarts(kit, node, told):
     told(node, kit.row(2, section_versions=(head(section(b"same")),)))
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
@@ -155,7 +155,7 @@ def test_a_section_with_the_same_digest_in_a_new_generation_is_not_pulled(kit, n
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["named by the row", "on its way"])
-def test_an_unchanged_section_is_reported_again_in_a_new_generation(kit, node, told, whole):
+def test_unchanged_metadata_emits_a_change_event_again_after_a_member_restarts(kit, node, told, whole):
     """Before that, the new run may be known only by a ping, and the sections of the run before no longer count."""
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
@@ -167,7 +167,7 @@ def test_an_unchanged_section_is_reported_again_in_a_new_generation(kit, node, t
     assert node.member(kit.id(2)).sections[RECORD] == again
 
 
-def test_the_section_of_a_tombstone_is_stored_without_a_change_event(kit, node, told):
+def test_node_stores_a_dead_members_metadata_without_emitting_a_change_event(kit, node, told):
     told(node, kit.row(5, Rank.DEAD))
     assert not [e for e in arrive(kit, node, section(b"labels"), 5) if isinstance(e, Changed)]
     effects = told(node, kit.row(5, incarnation=1))
@@ -175,7 +175,7 @@ def test_the_section_of_a_tombstone_is_stored_without_a_change_event(kit, node, 
     assert node.member(kit.id(5)).sections[RECORD].payload == b"labels"
 
 
-def test_the_sections_of_a_reaped_member_are_pulled_again_when_it_returns(kit, node, told):
+def test_node_refetches_the_metadata_of_a_member_that_returns_after_a_day(kit, node, told):
     held = section(b"labels")
     told(node, kit.row(2, section_versions=(head(held),)))
     arrive(kit, node, held)
@@ -187,7 +187,7 @@ def test_the_sections_of_a_reaped_member_are_pulled_again_when_it_returns(kit, n
     assert pull_timers(told(node, kit.row(2, incarnation=1, section_versions=(head(held),)), now=91.0))
 
 
-def test_a_node_serves_at_most_32_pulls_a_second(kit, node):
+def test_node_serves_at_most_32_metadata_requests_a_second(kit, node):
     node.publish(RECORD, b"labels", 1.0)
     wants = (
         items.pack_wanted_section(WantedSection(kit.id(1), 1000, RECORD, 1)),

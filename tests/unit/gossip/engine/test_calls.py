@@ -29,7 +29,7 @@ def test_a_call_between_nodes_delivers_the_sender_id_and_returns_the_reply(kit, 
     assert one.called(kit.id(2), number, two.reply(number, b"answer", kit.address(1))) == b"answer"
 
 
-def test_a_failure_junk_or_a_mismatched_reply_gives_a_call_no_result(kit, pair):
+def test_call_returns_none_after_a_network_failure_or_an_invalid_reply(kit, pair):
     one, two = pair
     _, _, number = one.call(kit.id(2), b"question")
     for outcome in (ConnectionRefused(), TimedOut(), b"junk", two.reply(number + 1, b"answer", kit.address(1))):

@@ -21,7 +21,7 @@ def ping(kit, sender: int, *, target: int = 1, extra: bytes = b"", rank: Rank = 
     return kit.frames.wrap(header + wire.pack_ping_target(kit.id(target), 1000, rank, 0) + extra)
 
 
-def test_a_burst_of_refused_packets_counts_as_one_second_with_refusals(kit):
+def test_count_of_seconds_with_rejected_packets_rises_by_one_for_a_short_burst(kit):
     node = kit.node(1)
     for turn in range(300):
         node.receive(b"\0", kit.address(9), 5.0 + turn / 1000)
@@ -67,7 +67,7 @@ def test_junk_from_a_members_address_does_not_block_the_member(kit):
     assert node.member(kit.id(3)) is not None
 
 
-def test_not_me_answers_are_rate_limited_and_no_longer_than_the_ping(kit):
+def test_node_rate_limits_its_replies_to_pings_meant_for_another_node(kit):
     node = kit.node(1)
     request = ping(kit, 9, target=5)
     responder = []
@@ -104,7 +104,7 @@ def test_the_next_log_line_about_refused_packets_lists_up_to_eight_other_sources
 # The source address differs from the address that the sender states
 
 
-def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_address(kit, told):
+def test_ack_tells_the_pinger_its_source_address_if_that_address_is_unexpected(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
     ((ack, to),) = kit.opened(node.receive(ping(kit, 2), ("192.0.2.7", 4000), 1.0), Ack)
@@ -125,9 +125,7 @@ def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_addres
         (("fd79::2", 7931), ("10.0.0.2", 7931), "held"),
     ],
 )
-def test_conflicting_ipv4_and_ipv6_addresses_of_a_member_are_resolved_by_updating_or_notifying_it(
-    kit, held, own, shown
-):
+def test_node_resolves_a_conflict_between_a_members_ipv4_and_ipv6_addresses(kit, held, own, shown):
     """Both addresses have the same version, so the tables' hashes are equal. Only the member's own statement decides.
 
     When all nodes would keep the other address, the member is told so and takes a new version.
@@ -165,7 +163,7 @@ def test_the_old_address_of_a_member_that_moved_is_no_longer_trusted(kit):
     assert len(ack.data) <= len(ping(kit, 2))
 
 
-def test_the_target_address_in_a_ping_request_is_not_taken_for_the_senders_address(kit):
+def test_node_does_not_mistake_an_indirect_ping_target_for_the_senders_address(kit):
     node = kit.node(1)
     node.receive(ping(kit, 2), kit.address(2), 1.0)
     node.receive(ping(kit, 3), kit.address(3), 1.0)
@@ -181,7 +179,7 @@ def probed(kit, node: Node, now: float):
 
 
 @pytest.mark.parametrize("seen", [("192.0.2.1", 4000), ("10.0.0.1", 7931)], ids=["another", "its own"])
-def test_a_node_includes_its_address_in_every_packet_after_an_ack_reports_its_source_address(kit, told, seen):
+def test_node_adds_its_address_to_every_packet_after_a_peer_reports_an_address_mismatch(kit, told, seen):
     """A peer that sees the node at its own address, but reports that, has stored a wrong one.
 
     Nothing else reveals this.
@@ -229,7 +227,7 @@ def test_the_observed_address_in_an_unsolicited_ack_is_ignored(kit, told):
     assert not node._core.sends_address
 
 
-def test_a_joiner_behind_nat_starts_to_state_its_address_and_is_admitted_after_its_ack(kit):
+def test_seed_admits_a_node_behind_nat_after_a_ping_to_its_advertised_address_succeeds(kit):
     seed, joiner = kit.node(1), kit.node(2)
     joiner.join(1.0)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
@@ -270,7 +268,7 @@ def test_a_tcp_request_that_states_an_address_other_than_its_source_is_ignored(k
 
 
 @pytest.mark.parametrize("kind", [wire.SYNC, wire.PUSH])
-def test_a_stream_of_an_unknown_sender_without_an_address_is_ignored(kit, told, kind):
+def test_node_ignores_a_tcp_sync_from_an_unknown_sender_that_states_no_address(kit, told, kind):
     """Seen with real agents: the sender skipped the proof by naming the third address only in its row."""
     node = kit.node(1)
     told(node, kit.row(2))
@@ -306,7 +304,7 @@ def test_a_node_that_missed_a_key_rotation_pings_the_member_whose_packet_it_cann
     assert not [e for e in asleep.receive(short, kit.address(2), 2.2) if isinstance(e, Send)]
 
 
-def test_a_correction_sent_to_an_unverified_address_is_no_longer_than_the_received_packet(kit, told):
+def test_status_correction_to_an_unverified_address_is_no_larger_than_the_received_packet(kit, told):
     node = kit.node(1)
     section_versions = tuple(SectionVersion(kind, 1, bytes(8)) for kind in range(1, 6))
     told(node, kit.row(9), sender=9)

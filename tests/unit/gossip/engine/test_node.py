@@ -76,7 +76,7 @@ def test_a_valid_frame_with_a_malformed_message_is_counted_and_logged(kit, node)
     assert node.serve(kit.frames.wrap(b"junk"), kit.address(2), 1.0)[0] is None
 
 
-def test_a_stream_request_with_the_type_of_a_reply_gets_no_answer(kit, node):
+def test_node_does_not_answer_a_reply_message_sent_as_a_tcp_request(kit, node):
     data = kit.frames.wrap(wire.pack_message(wire.PULLED, kit.speaker(2)))
     assert node.serve(data, kit.address(2), 1.0) == (None, [])
 
@@ -107,7 +107,7 @@ def test_gossip_ticks_only_while_something_is_queued(kit, told):
     assert 0 < ticks < 20
 
 
-def test_gossip_to_a_suspect_begins_with_its_own_row(kit, told, node):
+def test_gossip_to_a_suspected_member_starts_with_that_members_status(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)))
     told(node, kit.row(10), sender=10)
     sent = []
@@ -119,7 +119,7 @@ def test_gossip_to_a_suspect_begins_with_its_own_row(kit, told, node):
     assert all(message.items.rows[0].status.node_id == kit.id(2) for message in sent)
 
 
-def test_own_vitals_are_renewed_only_after_a_significant_change_or_when_they_are_old(kit, node):
+def test_node_republishes_its_load_metrics_only_when_they_are_old_or_changed_significantly(kit, node):
     assert Changed(kit.id(1), ChangeKind.VITALS) in node.set_vitals(Vitals(ram_available_mb=1000), 1.0)
     assert node.set_vitals(Vitals(ram_available_mb=5000), 1.5) == []
     assert node.set_vitals(Vitals(ram_available_mb=1001), 10.0) == []
@@ -136,7 +136,7 @@ def test_load_metrics_are_refreshed_every_second_for_ten_seconds_after_a_member_
     assert [second for second in range(20, 50) if node.set_vitals(load, float(second))] == [*range(20, 30)]
 
 
-def test_vitals_of_others_are_shown_with_their_age(kit, node):
+def test_node_dates_a_members_load_metrics_by_their_reported_age(kit, node):
     def arrive(counter: int, age: float, now: float):
         data = items.pack_vitals(kit.id(2), 1000, age, Vitals(counter=counter, ram_available_mb=counter).pack())
         return node.receive(kit.gossip(9, data), kit.address(9), now)
@@ -153,21 +153,21 @@ def arrives(kit, node, counter, age, now, *, generation=1000):
     return node.member(kit.id(2)).began_at
 
 
-def test_a_members_clock_is_estimated_from_its_least_delayed_vitals(kit, node):
+def test_node_estimates_a_members_clock_from_the_least_delayed_load_report(kit, node):
     assert arrives(kit, node, 100, 2.0, 30.0) == 18.0
     assert arrives(kit, node, 100, 0.0, 45.0) == 18.0, "the same row again, forwarded 15 s later"
     assert arrives(kit, node, 400, 0.0, 56.5) == 16.5
     assert arrives(kit, node, 500, 3.0, 70.0) == 16.5
 
 
-def test_a_forged_metrics_age_skews_a_members_clock_estimate_only_until_its_next_packet(kit, node):
+def test_estimate_of_a_members_clock_recovers_from_a_forged_timestamp_at_the_next_report(kit, node):
     """The owner cannot notice the forgery, because the counter is correct. Its failures once ended 1.8 h too early."""
     assert arrives(kit, node, 100, 0.0, 30.0) == 20.0
     assert arrives(kit, node, 100, 6000.0, 31.0) == 21.0 - 6000.0
     assert arrives(kit, node, 115, 0.0, 31.5) == 20.0
 
 
-def test_the_estimate_of_a_members_clock_is_reset_by_a_new_generation(kit, told, node):
+def test_estimate_of_a_members_clock_resets_when_the_member_restarts(kit, told, node):
     assert arrives(kit, node, 100, 0.0, 30.0) == 20.0
     told(node, kit.row(2, generation=1001), now=40.0)
     assert node.member(kit.id(2)).began_at is None, "counters of an earlier run do not count"
@@ -182,7 +182,7 @@ def test_clock_estimates_of_peers_are_adjusted_by_the_duration_of_a_suspend(kit,
     assert node.clock(30.0) == clock + 3600.0
 
 
-def test_after_a_suspend_suspicion_timeouts_restart_and_nobody_is_accused_until_a_sync(kit, told, node):
+def test_node_restarts_its_suspicion_timeouts_after_the_machine_resumes_from_suspend(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
     effects = node.resumed(3600.0, 100.0)
     assert [e.after for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SUSPICION] == [24.0]
@@ -197,14 +197,14 @@ def answered(kit, node, *numbers):
         node._core.record_reached_address(kit.id(number), kit.address(number))
 
 
-def test_the_snapshot_omits_members_that_left_or_are_known_only_from_gossip(kit, told, node):
+def test_saved_peer_list_omits_members_that_left_or_are_known_only_from_gossip(kit, told, node):
     told(node, kit.row(3, Rank.LEFT))
     told(node, kit.row(4))
     answered(kit, node, 2, 3, 9)
     assert set(node.snapshot()) == {kit.address(2), kit.address(9)}
 
 
-def test_the_snapshot_lists_the_eight_latest_dead_members_after_the_living(kit, told):
+def test_saved_peer_list_ends_with_the_eight_most_recently_dead_members(kit, told):
     node = kit.node(1, remembered=[kit.address(1), kit.address(2), kit.address(40)])
     for number in range(20, 33):
         told(node, kit.row(number, Rank.DEAD, incarnation=1), age=0, now=float(number))
@@ -215,7 +215,7 @@ def test_the_snapshot_lists_the_eight_latest_dead_members_after_the_living(kit, 
     assert list(node.snapshot()) == [kit.address(2), kit.address(9), *lost]
 
 
-def test_the_snapshot_keeps_stored_addresses_that_did_not_answer(kit, told):
+def test_saved_peer_list_keeps_earlier_addresses_that_did_not_answer(kit, told):
     node = kit.node(1, remembered=[kit.address(1), kit.address(2), kit.address(40)])
     told(node, kit.row(2, Rank.LEFT))
     answered(kit, node, 2, 9)

@@ -67,7 +67,7 @@ def test_a_push_of_20000_forged_members_is_rate_limited_and_logged_once(kit, tol
 
 
 @pytest.mark.parametrize("subject", [1, 2])
-def test_rows_with_many_kinds_of_sections_do_not_stop_a_node(kit, told, subject):
+def test_node_survives_gossip_that_announces_256_kinds_of_metadata(kit, told, subject):
     """Two rows with 15 kinds each were once merged into one that could not be packed, and all agents stopped."""
     node = kit.node(1)
     told(node, kit.row(2))
@@ -78,7 +78,7 @@ def test_rows_with_many_kinds_of_sections_do_not_stop_a_node(kit, told, subject)
     assert item_parser.parse_items(node._core.table.packed_row(entry), 0).rows == (entry.row,)
 
 
-def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_still_arrive(kit, told):
+def test_metadata_flood_from_fake_members_does_not_block_a_real_members_metadata(kit, told):
     """Without the limit, one member made every node store 12 MB a second."""
     node = kit.node(1, Settings.lan(max_members=50))
     for number in (2, *range(10, 50)):
@@ -116,7 +116,7 @@ def test_a_full_table_accepts_no_new_member(origin):
     assert newcomers.reason_to_refuse_id(50, b"x" * 16, 1.0, answered=True) == "table full"
 
 
-def test_a_node_with_a_full_table_still_updates_known_members_and_answers_unknown_senders(kit, told):
+def test_node_with_a_full_member_table_still_updates_known_members(kit, told):
     node = kit.node(1, Settings.lan(max_members=16))
     for number in range(20, 40):
         told(node, kit.row(number))
@@ -160,7 +160,7 @@ def test_a_joiner_learns_5000_members_without_hitting_a_rate_limit(kit):
     assert len(joiner._parts.broadcaster) == 1, "only its own row is news"
 
 
-def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypatch):
+def test_node_refuses_large_messages_while_its_merge_queue_is_full(kit, told, monkeypatch):
     monkeypatch.setattr(merge_backlog, "MAX_WAITING_BYTES", 100_000)
     node = kit.node(1)
     told(node, kit.row(2))
@@ -170,7 +170,7 @@ def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypa
     assert node._parts.merger.backlog._bytes <= 100_000
 
 
-def test_a_malformed_slice_discards_the_rest_of_its_message(kit, told):
+def test_node_discards_the_rest_of_a_large_message_after_a_malformed_chunk(kit, told):
     node = kit.node(1)
     told(node, kit.row(2))
     bad = items.pack_item(items.ROW, b"\0" * 20)
@@ -183,20 +183,20 @@ def test_a_malformed_slice_discards_the_rest_of_its_message(kit, told):
 
 
 @pytest.mark.parametrize("kind", [wire.GOSSIP, wire.PULLED, wire.BUSY])
-def test_an_ordinary_message_with_too_many_items_is_refused(kit, kind):
+def test_decoder_rejects_an_ordinary_message_with_too_many_entries(kit, kind):
     wire.decode_message(wire.pack_message(kind, kit.speaker(2), rows(100)))
     with pytest.raises(WireError, match="items"):
         wire.decode_message(wire.pack_message(kind, kit.speaker(2), rows(item_parser.MAX_ITEMS + 1)))
 
 
-def test_a_push_with_too_many_items_is_refused(kit):
+def test_decoder_rejects_a_member_table_push_with_too_many_entries(kit):
     with pytest.raises(WireError, match="items"):
         wire.decode_message(
             wire.pack_message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MAX_STREAM_ITEMS + 1))
         )
 
 
-def test_a_long_message_is_split_into_slices_without_losing_a_row(kit):
+def test_decoder_splits_a_large_message_into_chunks_without_losing_a_member(kit):
     packed = rows(2000)
     message = wire.decode_message(
         wire.pack_message(wire.PUSH, kit.speaker(2), [items.pack_address(("10.0.0.2", 1)), *packed])
@@ -208,9 +208,7 @@ def test_a_long_message_is_split_into_slices_without_losing_a_row(kit):
 
 
 @pytest.mark.parametrize(("invented", "unreachable"), [(5, True), (100, False)])
-def test_a_node_that_gets_no_pings_is_not_unreachable_while_fake_members_crowd_its_table(
-    kit, told, invented, unreachable
-):
+def test_missing_pings_do_not_mark_a_node_unreachable_during_a_flood_of_fake_members(kit, told, invented, unreachable):
     node = kit.node(1)
     for number in range(20, 20 + invented):
         told(node, kit.row(number))

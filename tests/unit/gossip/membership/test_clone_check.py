@@ -14,7 +14,7 @@ def check(kit):
 
 
 @pytest.mark.parametrize(("members", "address"), [((2, 3, 4), ("10.0.0.3", 7931)), ((2, 4), None)])
-def test_a_lookup_returns_the_known_address_of_a_node_id_and_has_no_effect_on_the_member(kit, check, members, address):
+def test_member_answers_a_lookup_of_a_node_id_without_side_effects(kit, check, members, address):
     member = Rig(kit, members).node
     reply, effects = member.serve(check.lookup(member.address), kit.address(66), 1.0)
     assert (check.address_in(reply), effects) == (address, [])
@@ -25,7 +25,7 @@ def test_a_lookup_returns_the_known_address_of_a_node_id_and_has_no_effect_on_th
     [(3, b"original", True), (3, bytes([3]) * 8, False), (4, b"stranger", False)],
     ids=["another process with this id", "this process", "another node"],
 )
-def test_the_clone_check_finds_an_original_only_with_the_same_node_id_and_another_boot_id(
+def test_node_detects_a_duplicate_of_itself_by_the_same_node_id_with_another_boot_id(
     kit, check, number, boot_id, is_original
 ):
     other = kit.node(number)
@@ -35,5 +35,5 @@ def test_the_clone_check_finds_an_original_only_with_the_same_node_id_and_anothe
 
 
 @pytest.mark.parametrize("outcome", [TimedOut(), ConnectionRefused(), b"junk"])
-def test_the_clone_check_finds_no_original_if_its_request_fails(check, outcome):
+def test_duplicate_id_check_finds_no_duplicate_if_its_request_fails(check, outcome):
     assert (check.address_in(outcome), check.is_original(outcome)) == (None, False)

@@ -36,7 +36,7 @@ def begin_check(rig, rank=Rank.ALIVE, *, at=66, **status):
         ({"generation": 1005}, True, (1006, 0)),
     ],
 )
-def test_a_node_overrides_a_higher_status_about_itself_at_once_if_that_status_has_no_address(
+def test_node_skips_the_duplicate_id_check_if_the_gossip_about_itself_has_no_address(
     kit, rig, status, is_answered, after
 ):
     rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT), 0.0)
@@ -47,7 +47,7 @@ def test_a_node_overrides_a_higher_status_about_itself_at_once_if_that_status_ha
 @pytest.mark.parametrize(
     ("incarnation", "generation", "notes"), [(INCARNATION_ROLLOVER - 2, 1000, 0), (INCARNATION_ROLLOVER - 1, 1001, 1)]
 )
-def test_a_suspicion_at_the_incarnation_limit_is_logged_and_starts_a_new_generation(
+def test_node_raises_its_restart_counter_when_suspected_at_the_maximum_incarnation(
     kit, rig, incarnation, generation, notes
 ):
     rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT, incarnation=incarnation), 1.0)
@@ -55,7 +55,7 @@ def test_a_suspicion_at_the_incarnation_limit_is_logged_and_starts_a_new_generat
 
 
 @pytest.mark.parametrize("forged", [{"rank": Rank.LEFT}, {"rank": Rank.DEAD, "incarnation": INCARNATION_ROLLOVER}])
-def test_forged_statuses_start_at_most_four_new_generations_a_second(rig, forged):
+def test_forged_gossip_raises_the_restart_counter_at_most_four_times_a_second(rig, forged):
     answers = [
         rig.parts.refuter.refute_status(rig.core.me.status._replace(address=None, **forged), 1.0) for _ in range(5)
     ]
@@ -65,7 +65,7 @@ def test_forged_statuses_start_at_most_four_new_generations_a_second(rig, forged
 @pytest.mark.parametrize(
     ("target", "rank", "is_accused"), [(1, Rank.SUSPECT, True), (1, Rank.ALIVE, False), (3, Rank.SUSPECT, False)]
 )
-def test_a_node_refutes_the_suspicion_in_a_ping_only_if_it_is_the_target(rig, target, rank, is_accused):
+def test_node_refutes_the_suspicion_in_a_ping_only_if_the_ping_is_addressed_to_the_node(rig, target, rank, is_accused):
     ping = rig.ping(2, target=target, rank=rank)
     assert rig.parts.refuter.is_accused_by(ping) is is_accused
     rig.parts.refuter.refute_status_in_ping(ping, 1.0)
@@ -81,7 +81,7 @@ def test_a_node_refutes_the_suspicion_in_a_ping_only_if_it_is_the_target(rig, ta
         (1001, Rank.SUSPECT, False, 0, 0),
     ],
 )
-def test_a_suspicion_in_an_ack_is_refuted_only_if_it_concerns_the_current_generation(
+def test_node_refutes_the_suspicion_in_an_ack_only_if_it_concerns_the_current_run(
     rig, generation, rank, refused, incarnation, health
 ):
     rig.parts.refuter.refute_status_in_ack(
@@ -90,13 +90,13 @@ def test_a_suspicion_in_an_ack_is_refuted_only_if_it_concerns_the_current_genera
     assert (version(rig), rig.node.health) == ((1000, incarnation), health)
 
 
-def test_one_identity_check_runs_at_a_time_and_repeats_its_ping_twice(kit, rig):
+def test_node_runs_only_one_duplicate_id_check_at_a_time(kit, rig):
     assert rig.parts.refuter.refute_status(kit.status(1, generation=1001), 1.0)
     assert not rig.parts.refuter.refute_status(kit.status(1, generation=1002), 1.0)
     assert (rig.delays(Purpose.IDENTITY_PING), rig.delays(Purpose.IDENTITY_CHECK)) == ([0.25, 0.5], [1.0])
 
 
-def test_timers_and_acks_of_another_or_a_finished_identity_check_are_ignored(rig):
+def test_duplicate_id_check_ignores_timers_and_acks_with_an_outdated_request_id(rig):
     refutation = rig.parts.refuter
 
     def assert_ignored(request):
@@ -122,9 +122,7 @@ def test_timers_and_acks_of_another_or_a_finished_identity_check_are_ignored(rig
         pytest.param(2, b"\xff" * 8, 0, True, id="another node"),
     ],
 )
-def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflict(
-    kit, rig, sender, boot_id, conflicts, keeps_id
-):
+def test_duplicate_id_check_reports_a_conflict_only_if_a_clone_answers(kit, rig, sender, boot_id, conflicts, keeps_id):
     assert rig.parts.refuter.on_identity_check_ack(rig.ack(sender, begin_check(rig), boot_id=boot_id), 1.1)
     assert (len(rig.emitted(Conflict)), rig.node.me.node_id == kit.id(1)) == (conflicts, keeps_id)
     assert not rig.core.is_checking_identity
@@ -134,7 +132,7 @@ def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflic
     ("status", "sends_address"),
     [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
 )
-def test_a_node_that_peers_know_at_a_wrong_address_states_its_address_in_packets_until_it_moves(
+def test_node_adds_its_address_to_packets_after_learning_that_peers_have_a_wrong_address(
     kit, rig, status, sends_address
 ):
     rig.parts.refuter.on_identity_check_unanswered(begin_check(rig, **status), 2.0)
@@ -144,7 +142,7 @@ def test_a_node_that_peers_know_at_a_wrong_address_states_its_address_in_packets
 
 
 @pytest.mark.parametrize(("refuted", "after"), [(9, (1000, 10)), (INCARNATION_ROLLOVER, (1001, 0))])
-def test_a_status_that_a_refutation_superseded_during_the_identity_check_changes_nothing(kit, rig, refuted, after):
+def test_duplicate_id_check_timeout_changes_nothing_if_the_node_has_already_refuted(kit, rig, refuted, after):
     request = begin_check(rig, incarnation=5)
     rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT, incarnation=refuted), 1.5)
     rig.parts.refuter.on_identity_check_unanswered(request, 2.0)
@@ -152,7 +150,7 @@ def test_a_status_that_a_refutation_superseded_during_the_identity_check_changes
 
 
 @pytest.mark.parametrize(("before", "after"), [(GENERATION_LIMIT - 2, GENERATION_LIMIT - 2), (GENERATION_LIMIT - 1, 1)])
-def test_a_node_that_takes_a_new_id_resets_its_generation_only_at_the_generation_limit(rig, before, after):
+def test_taking_a_new_node_id_resets_the_restart_counter_only_at_its_maximum(rig, before, after):
     rig.parts.refuter.advance_generation(before, 1.0)
     rig.parts.refuter.take_new_id(2.0)
     assert (version(rig), rig.changes()) == ((after, 0), [])

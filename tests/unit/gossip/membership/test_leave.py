@@ -12,7 +12,7 @@ from ..rig import Rig
 DAY = 24 * 3600.0
 
 
-def test_a_node_that_ran_for_long_is_shown_as_left_not_forgotten_when_others_sync_with_it(kit):
+def test_sync_shows_a_leaving_node_as_left_even_after_30_days_of_uptime(kit):
     """The age in a sync once counted from the start of the clock. So the node was forgotten at once."""
     leaving, staying = kit.node(1), kit.node(2)
     now = 30 * DAY
@@ -44,7 +44,7 @@ def test_a_leave_is_gossiped_three_more_times_to_nine_members_within_two_seconds
 
 
 @pytest.mark.parametrize(("is_joining", "delay"), [(False, 0.0), (True, 0.5)])
-def test_a_lone_node_delays_its_leave_only_while_it_is_joining(kit, is_joining, delay):
+def test_node_without_peers_leaves_at_once_unless_a_join_is_in_progress(kit, is_joining, delay):
     rig = Rig(kit, ())
     rig.parts.leave.start_leaving(1.0, is_joining=is_joining)
     rig.parts.leave.repeat_announcement(rig.emitted(Wake)[-1].token.number)

@@ -35,14 +35,14 @@ def shown(kit, node: Node, number: int = 2) -> State | None:
     return None if member is None else member.state
 
 
-def test_an_alive_row_of_an_unknown_node_adds_a_member_and_reports_a_join(kit, told):
+def test_gossip_about_an_unknown_alive_node_adds_the_node_as_a_member(kit, told):
     node = kit.node(1)
     effects = told(node, kit.row(2))
     assert events(effects) == [ChangeKind.JOINED, ChangeKind.JOINED]  # the sender and the member in the row
     assert node.alive == 3
 
 
-def test_a_suspicion_that_is_not_refuted_ends_in_death(kit, told, node):
+def test_suspected_member_is_declared_dead_if_it_does_not_refute(kit, told, node):
     suspected = told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
     assert events(suspected) == [ChangeKind.SUSPECTED]
     assert fire(node, suspected, Purpose.SUSPICION, 1.0 + SHORTEST - 0.1) == []
@@ -59,7 +59,7 @@ def test_a_refutation_before_the_suspicion_timeout_keeps_the_member_alive(kit, t
     assert shown(kit, node) is State.ALIVE
 
 
-def test_more_accusers_shorten_a_suspicion(kit, told):
+def test_suspicion_timeout_shrinks_when_more_nodes_confirm_the_suspicion(kit, told):
     node = kit.node(1)
     for number in range(2, 9):
         told(node, kit.row(number))
@@ -80,7 +80,7 @@ def test_a_gossiped_death_starts_a_suspicion_and_notifies_the_suspected_member(k
     assert events(fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)) == [ChangeKind.FAILED]
 
 
-def test_a_gossiped_death_is_not_forwarded_until_the_local_suspicion_times_out(kit, told, node):
+def test_node_passes_on_a_death_report_only_after_its_own_suspicion_timeout(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert (
         kit.id(2) not in node._parts.broadcaster.rows
@@ -98,14 +98,14 @@ def test_a_left_status_is_shown_at_once_and_overrides_a_dead_status(kit, told, n
 
 
 @pytest.mark.parametrize("end", [Rank.ALIVE, Rank.SUSPECT, Rank.DEAD, Rank.LEFT])
-def test_a_new_generation_of_a_member_emits_one_replaced_event_whatever_its_previous_state(kit, told, node, end):
+def test_member_restart_emits_exactly_one_event_whatever_the_members_previous_state(kit, told, node, end):
     effects = told(node, kit.row(2, end, accusers=(9,) if end is Rank.SUSPECT else ()), now=1.0)
     fire(node, effects, Purpose.SUSPICION, 9.0)
     assert events(told(node, kit.row(2, generation=2000), now=10.0)) == [ChangeKind.REPLACED]
     assert shown(kit, node) is State.ALIVE
 
 
-def test_a_death_of_an_unknown_node_makes_no_event_and_no_member(kit, told, node):
+def test_death_report_about_an_unknown_node_adds_no_member(kit, told, node):
     for number, rank in ((5, Rank.DEAD), (6, Rank.LEFT)):
         assert events(told(node, kit.row(number, rank))) == []
         assert shown(kit, node, number) is None
@@ -128,7 +128,7 @@ def test_alive_and_dead_statuses_of_a_member_merge_to_the_same_result_in_any_ord
     assert shown(kit, node) in {State.DEAD, None}
 
 
-def test_gossip_from_a_dead_node_is_accepted_only_about_the_sender_and_the_receiver(kit, told, node):
+def test_node_ignores_a_dead_members_gossip_about_third_nodes(kit, told, node):
     effects = told(node, kit.row(9, Rank.SUSPECT, accusers=(2,)), sender=2, now=1.0)
     fire(node, effects, Purpose.SUSPICION, 90.0)
     assert shown(kit, node, 9) is State.DEAD
@@ -138,7 +138,7 @@ def test_gossip_from_a_dead_node_is_accepted_only_about_the_sender_and_the_recei
     assert events(told(node, kit.row(9, incarnation=1), sender=9, now=93.0)) == [ChangeKind.REFUTED]
 
 
-def test_the_sender_of_an_outdated_status_gets_the_newer_one_at_most_once_a_second(kit, told, node):
+def test_node_corrects_a_peers_outdated_gossip_at_most_once_a_second(kit, told, node):
     told(node, kit.row(2, incarnation=3))
     responder = [m for m, to in kit.opened(told(node, kit.row(2), now=5.0), GossipMessage) if to == kit.address(9)]
     assert responder[0].items.rows == (kit.row(2, incarnation=3),)
@@ -164,7 +164,7 @@ def test_a_member_that_left_is_hidden_after_a_day_and_not_revived_by_stale_gossi
     assert node._core.table.get(kit.id(2)) is None
 
 
-def test_a_member_that_left_is_reported_as_forgotten_even_if_the_clock_jumps_a_week(kit, told, node):
+def test_node_emits_the_forgotten_event_for_a_departed_member_after_a_week_long_clock_jump(kit, told, node):
     """After a machine was suspended, a member that is forgotten must not be shown any longer."""
     told(node, kit.row(2, Rank.LEFT), now=1.0)
     (probe,) = [e.token for e in kit.node(3).start(0.0) if isinstance(e, Wake)]
@@ -172,7 +172,7 @@ def test_a_member_that_left_is_reported_as_forgotten_even_if_the_clock_jumps_a_w
     assert node._core.table.get(kit.id(2)) is None
 
 
-def test_long_dead_lists_only_unforgotten_nodes_that_died_at_least_a_day_ago(kit, told, node):
+def test_node_lists_a_member_as_long_dead_a_day_after_the_member_died(kit, told, node):
     for number, rank, age in ((6, Rank.DEAD, 60), (7, Rank.DEAD, DAY), (8, Rank.LEFT, DAY)):
         told(node, kit.row(number, rank), now=DAY + 5, age=int(age))
     assert node.long_dead() == {kit.id(7): 5}
@@ -180,7 +180,7 @@ def test_long_dead_lists_only_unforgotten_nodes_that_died_at_least_a_day_ago(kit
     assert node.long_dead() == {}
 
 
-def test_of_several_reported_ages_of_a_leave_the_greatest_is_kept(kit, told, node):
+def test_node_keeps_the_earliest_reported_time_at_which_a_member_left(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=10)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=50)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=20)
@@ -200,7 +200,7 @@ def test_forget_removes_a_member_at_once_and_spreads_by_gossip(kit, told, node):
     assert node.forgotten() == other.forgotten() == {kit.id(2)}
 
 
-def test_a_forgotten_member_is_reaped_also_by_a_node_that_never_knew_it(kit, node):
+def test_node_accepts_the_removal_of_a_member_that_it_never_knew(kit, node):
     """Otherwise its table hash differs for up to a minute, and it passes the row on without the age."""
     node.forget(kit.id(2), 5.0)
     packed = node._core.table.packed_row(node._core.table.get(kit.id(2)))

@@ -13,7 +13,7 @@ def rig(kit):
     return Rig(kit)
 
 
-def test_slices_are_merged_in_the_order_of_arrival_with_one_immediate_timer_each(kit, rig):
+def test_node_merges_the_chunks_of_large_messages_in_arrival_order(kit, rig):
     backlog, merged = rig.parts.merger.backlog, []
     for numbers in ((6, 7), (8,)):
         slices = tuple(items.pack_row(kit.row(number)) for number in numbers)
@@ -24,7 +24,7 @@ def test_slices_are_merged_in_the_order_of_arrival_with_one_immediate_timer_each
     assert rig.delays(Purpose.BACKLOG) == [0.0] * 3
 
 
-def test_the_backlog_holds_8_mib_and_a_refused_message_uses_none_of_it(rig):
+def test_merge_queue_refuses_a_message_that_would_exceed_8_mib(rig):
     backlog = rig.parts.merger.backlog
     for size, is_full, refused in [((8 << 20) - 1, False, 0), (2, False, 1), (1, True, 1)]:
         backlog.add((bytes(size),), UpdateOrigin.GOSSIP, lambda *_: None)

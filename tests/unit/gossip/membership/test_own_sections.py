@@ -35,7 +35,7 @@ def notes(effects):
 
 @pytest.mark.parametrize("version", ENDS)
 @pytest.mark.parametrize("form", ["row", "section"])
-def test_a_forged_version_is_replaced_by_a_higher_one_with_the_true_payload(kit, told, node, form, version):
+def test_node_overrides_its_forged_metadata_by_republishing_with_a_higher_version(kit, told, node, form, version):
     before = node.identity.generation
     if form == "row":
         effects = told(
@@ -62,18 +62,18 @@ def test_a_forged_version_is_replaced_by_a_higher_one_with_the_true_payload(kit,
     ), "sent at once"
 
 
-def test_a_forged_payload_with_the_current_version_makes_the_owner_publish_a_higher_version(kit, told, node):
+def test_node_raises_its_metadata_version_when_a_forgery_reuses_the_current_version(kit, told, node):
     ours = node.me.sections[RECORD]
     told(node, kit.row(1, section_versions=(SectionVersion(RECORD, ours.version, b"\xff" * 8),)), now=5.0)
     assert held(node, RECORD)[1] == ours.version + 1
 
 
-def test_forged_state_that_the_node_never_published_is_overridden_with_an_empty_payload(kit, told, node):
+def test_node_publishes_an_empty_payload_to_override_forged_metadata_that_it_never_had(kit, told, node):
     told(node, kit.row(1, section_versions=(SectionVersion(SCHEDULE, 7, section_digest(b"cordoned")),)), now=5.0)
     assert held(node, SCHEDULE)[1:] == (8, b"")
 
 
-def test_a_nodes_true_sections_and_those_of_an_earlier_generation_are_not_taken_for_forgeries(kit, told, node):
+def test_node_does_not_mistake_its_own_current_or_older_metadata_for_a_forgery(kit, told, node):
     ours = node.me.sections[RECORD]
     for row in (
         kit.row(1, section_versions=(SectionVersion(RECORD, ours.version, ours.digest),)),
@@ -84,7 +84,7 @@ def test_a_nodes_true_sections_and_those_of_an_earlier_generation_are_not_taken_
         assert node.me.sections[RECORD] == ours
 
 
-def test_forged_sections_are_corrected_a_few_times_a_second_and_logged_once_a_minute(kit, told, node):
+def test_node_rate_limits_its_corrections_of_forged_metadata(kit, told, node):
     noted = 0
     for turn in range(100):
         version = node.me.sections[RECORD].version + 1
@@ -102,7 +102,7 @@ def test_forged_sections_are_corrected_a_few_times_a_second_and_logged_once_a_mi
 
 
 @pytest.mark.parametrize("counter", [2, 1000, COUNTER_ROLLOVER - 1, COUNTER_ROLLOVER, 0xFFFFFFFE, 0xFFFFFFFF])
-def test_forged_vitals_are_superseded_by_true_vitals_with_a_higher_counter(kit, node, counter):
+def test_node_overrides_its_forged_load_metrics_by_republishing_with_a_higher_counter(kit, node, counter):
     node.set_vitals(Vitals(load1_centi=50), 2.0)
     generation = node.identity.generation
     lie = pack_vitals(kit.id(1), generation, 0.0, Vitals(counter=counter, load1_centi=0).pack())
@@ -114,7 +114,7 @@ def test_forged_vitals_are_superseded_by_true_vitals_with_a_higher_counter(kit, 
     assert notes(effects) == ["vitals.forged"]
 
 
-def test_a_node_learns_of_its_forged_vitals_from_an_ack_and_supersedes_them(kit, told):
+def test_node_corrects_its_forged_load_metrics_after_seeing_them_in_an_ack(kit, told):
     """Hashes do not include vitals, so the owner learns of the forgery only in this way."""
     owner, other = kit.node(1), kit.node(2)
     told(other, kit.row(1))
@@ -132,7 +132,7 @@ def test_a_node_learns_of_its_forged_vitals_from_an_ack_and_supersedes_them(kit,
     assert owner.me.vitals.counter == 78
 
 
-def test_vitals_of_an_unknown_generation_are_refused(kit, told, node):
+def test_node_ignores_load_metrics_from_an_unknown_run_of_a_member(kit, told, node):
     lie = pack_vitals(kit.id(2), (1 << 63) - 1, 0.0, Vitals(counter=1, load1_centi=0).pack())
     node.receive(kit.gossip(9, lie), kit.address(9), 5.0)
     assert node.member(kit.id(2)).vitals is None
@@ -157,19 +157,19 @@ def forge_vitals(rig, counter, generation=1000):
 
 
 @pytest.mark.parametrize(("is_leaving", "generation"), [(True, 1000), (False, 999)])
-def test_forgeries_are_ignored_while_leaving_or_if_they_concern_an_earlier_generation(rig, is_leaving, generation):
+def test_node_ignores_forged_data_while_leaving_or_about_an_earlier_run(rig, is_leaving, generation):
     before, rig.core.is_leaving = rig.node.me, is_leaving
     assert not forge_record(rig, 50, generation=generation)
     forge_vitals(rig, 50, generation)
     assert rig.node.me == before
 
 
-def test_a_node_that_receives_its_own_current_vitals_logs_no_forgery(rig):
+def test_node_logs_no_forgery_when_it_receives_its_own_current_load_metrics(rig):
     forge_vitals(rig, rig.node.me.vitals.counter)
     assert rig.emitted(Note) == []
 
 
-def test_at_most_four_forged_vitals_a_second_are_superseded(rig):
+def test_node_corrects_forged_load_metrics_at_most_four_times_a_second(rig):
     for counter in (100, 200, 300, 400, 500):
         forge_vitals(rig, counter)
     assert (rig.node.me.vitals.counter, rig.node.clock(1.0)) == (401, pytest.approx(40.1))
@@ -178,7 +178,7 @@ def test_at_most_four_forged_vitals_a_second_are_superseded(rig):
 @pytest.mark.parametrize(
     ("forge", "value"), [(forge_record, SECTION_VERSION_ROLLOVER), (forge_vitals, COUNTER_ROLLOVER)]
 )
-def test_a_forged_version_at_half_its_range_starts_a_new_generation_with_version_1(rig, forge, value):
+def test_node_restarts_its_version_numbers_at_1_after_a_huge_forged_version(rig, forge, value):
     forge(rig, value)
     me = rig.node.me
     assert (me.generation, me.sections[SectionKind.RECORD].version, me.vitals.counter) == (1001, 1, 1)
@@ -190,7 +190,7 @@ def test_a_forgery_is_logged_again_after_a_minute(rig):
     assert [note.fields["version"] for note in rig.emitted(Note)] == [1000, 1600]
 
 
-def test_a_node_without_vitals_ignores_forged_ones(kit):
+def test_node_ignores_forged_load_metrics_before_publishing_any_of_its_own(kit):
     rig = Rig(kit)
     forge_vitals(rig, 50)
     assert rig.node.me.vitals is None

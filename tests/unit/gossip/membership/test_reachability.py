@@ -38,7 +38,7 @@ def test_a_node_reports_itself_unreachable_after_repeated_refutations_without_re
     assert rig.emitted(Reachability) == [Reachability(unreachable=True, seen=None)] * reports
 
 
-def test_a_node_reports_itself_unreachable_from_20_intervals_without_a_ping_until_the_next_ping(kit):
+def test_node_reports_itself_unreachable_after_20_probe_intervals_without_an_incoming_ping(kit):
     rig = Rig(kit, probe_interval=2.0)
     rig.core.record_observed_address(kit.address(66))
     check(rig, range(100, 140))
@@ -54,7 +54,7 @@ def test_a_node_reports_itself_unreachable_from_20_intervals_without_a_ping_unti
     ]
 
 
-def test_an_unreachable_node_repeats_its_section_every_five_intervals(kit):
+def test_unreachable_node_gossips_its_unreachability_every_five_probe_intervals(kit):
     rig = Rig(kit, probe_interval=2.0)
     gossiped_at = []
     for now in range(65):
@@ -65,7 +65,7 @@ def test_an_unreachable_node_repeats_its_section_every_five_intervals(kit):
     assert gossiped_at == [40, 50, 60]
 
 
-def test_missing_pings_do_not_mean_unreachable_while_a_node_is_alone_isolated_or_has_a_suspect(kit):
+def test_node_does_not_report_itself_unreachable_when_absent_peers_explain_the_missing_pings(kit):
     alone, isolated, suspecting = Rig(kit, ()), Rig(kit), Rig(kit)
     isolated.core.health.isolated = True
     suspecting.hear_of(2, Rank.SUSPECT)
@@ -75,7 +75,7 @@ def test_missing_pings_do_not_mean_unreachable_while_a_node_is_alone_isolated_or
 
 
 @pytest.mark.parametrize(("health", "step", "is_unreachable"), [(0, 2, True), (0, 3, False), (1, 4, True)])
-def test_missing_pings_do_not_mean_unreachable_while_the_nodes_own_timer_is_late(rig, health, step, is_unreachable):
+def test_node_does_not_report_itself_unreachable_while_its_own_timers_run_late(rig, health, step, is_unreachable):
     rig.core.health.raise_score(health)
     check(rig, range(0, 40, step))
     assert rig.node.unreachable is is_unreachable

@@ -31,7 +31,7 @@ def shown_after(node, effects, now):
     return node.member(bytes([2]) * 16).state
 
 
-def test_a_suspect_that_refused_connections_from_two_accusers_is_declared_dead_after_3_s(kit, told, node):
+def test_suspect_is_declared_dead_after_3_s_if_two_nodes_find_its_port_closed(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3,), refused=(3,)), now=10.0)
     effects += told(node, kit.row(2, Rank.SUSPECT, accusers=(4,), refused=(4,)), now=11.0)
     assert shown_after(node, effects, 12.9) is State.SUSPECT
@@ -41,12 +41,12 @@ def test_a_suspect_that_refused_connections_from_two_accusers_is_declared_dead_a
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_a_suspicion_is_not_shortened_if_fewer_than_two_accusers_had_their_connection_refused(kit, told, node, refused):
+def test_suspicion_timeout_is_not_shortened_if_fewer_than_two_nodes_find_the_port_closed(kit, told, node, refused):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=refused), now=10.0)
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) > 3.5
 
 
-def test_a_refutation_discards_the_earlier_refusals(kit, told, node):
+def test_refutation_discards_earlier_reports_of_a_closed_port(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     told(node, kit.row(2, incarnation=1), now=11.0)
     assert shown_after(node, effects, 13.0) is State.ALIVE
@@ -55,7 +55,7 @@ def test_a_refutation_discards_the_earlier_refusals(kit, told, node):
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) == pytest.approx(3.0)
 
 
-def test_refusals_do_not_shorten_a_suspicion_if_the_refused_timeout_is_0(kit, told):
+def test_closed_port_timeout_of_0_disables_fast_failure_detection(kit, told):
     node = kit.node(1, Settings.lan(refused_timeout=0.0))
     for number in range(2, MANY + 1):
         told(node, kit.row(number), sender=number)
@@ -63,14 +63,14 @@ def test_refusals_do_not_shorten_a_suspicion_if_the_refused_timeout_is_0(kit, to
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) > 3.5
 
 
-def test_a_reported_death_does_not_extend_the_refused_timeout(kit, told, node):
+def test_death_report_does_not_extend_the_short_timeout_of_a_suspect_with_a_closed_port(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     effects += told(node, kit.row(2, Rank.DEAD), now=12.5)
     assert shown_after(node, effects, 12.9) is State.SUSPECT
     assert shown_after(node, effects, 13.0) is State.DEAD
 
 
-def test_the_refused_timeout_restarts_after_a_pause_of_this_node(kit, told, node):
+def test_short_timeout_of_a_suspect_with_a_closed_port_restarts_after_a_local_pause(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     effects = node.lagged(5.0, 12.0)
     assert shown_after(node, effects, 14.9) is State.SUSPECT
@@ -78,11 +78,11 @@ def test_the_refused_timeout_restarts_after_a_pause_of_this_node(kit, told, node
 
 
 @pytest.mark.parametrize(("settings", "seconds"), [(Settings.lan(), 3), (Settings.local(), 3), (Settings.wan(), 15)])
-def test_the_refused_timeout_is_at_least_three_probe_intervals(settings, seconds):
+def test_short_timeout_of_a_suspect_with_a_closed_port_is_at_least_three_probe_intervals(settings, seconds):
     assert refused_suspicion_timeout(settings) == seconds
 
 
-def test_refused_connections_count_as_evidence_from_two_accusers_or_from_one_below_four_members(kit):
+def test_closed_port_needs_two_witnesses_in_a_cluster_of_four_or_more(kit):
     one, two = (kit.status(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
     assert not has_enough_refused_connections(kit.status(2, Rank.SUSPECT, accusers=(3, 4)), 2)
     assert [has_enough_refused_connections(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]

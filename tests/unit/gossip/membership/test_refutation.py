@@ -26,7 +26,7 @@ def of(effects, kind):
 
 @pytest.mark.parametrize("rank", [Rank.SUSPECT, Rank.DEAD])
 @pytest.mark.parametrize("claimed", [0, 7])
-def test_an_accused_node_refutes_with_the_next_incarnation_and_gossips_it_at_once(kit, told, node, rank, claimed):
+def test_suspected_node_immediately_gossips_a_higher_incarnation(kit, told, node, rank, claimed):
     effects = told(node, kit.row(1, rank, incarnation=claimed), now=5.0)
     assert node.me.incarnation == claimed + 1
     gossip = kit.opened(effects, GossipMessage)
@@ -54,7 +54,7 @@ def test_the_immediate_gossip_of_refutations_is_rate_limited(kit, told, node):
     assert sum(bursts) <= 4 * 3 + 1
 
 
-def test_a_node_gossips_nothing_during_its_identity_check(kit, told, node):
+def test_node_gossips_nothing_while_checking_for_a_duplicate_of_its_id(kit, told, node):
     told(node, kit.row(5), now=5.0)
     assert len(node._parts.broadcaster)
     told(node, kit.row(1, incarnation=3)._replace(section_versions=()), now=5.0)
@@ -77,14 +77,14 @@ def test_a_node_reports_its_own_refutation_and_address_change_as_events(kit, tol
     assert changes == [ChangeKind.REFUTED, ChangeKind.ADDRESS]
 
 
-def test_an_accusation_of_an_older_incarnation_or_generation_is_ignored(kit, told, node):
+def test_node_ignores_a_death_report_about_its_older_incarnation_or_earlier_run(kit, told, node):
     told(node, kit.row(1, Rank.DEAD, incarnation=4))
     assert told(node, kit.row(1, Rank.DEAD, incarnation=4)) == []
     assert told(node, kit.row(1, Rank.DEAD, generation=999, incarnation=50)) == []
     assert node.me.incarnation == 5
 
 
-def test_an_accusation_at_the_incarnation_limit_starts_and_stores_a_new_generation(kit, told, node):
+def test_node_persists_a_higher_restart_counter_when_suspected_at_the_maximum_incarnation(kit, told, node):
     effects = told(node, kit.row(1, Rank.SUSPECT, incarnation=(1 << 31) - 1))
     assert of(effects, Persist)[0].identity.generation == 1001
     assert [note.event for note in of(effects, Note)] == ["identity.challenged"]
@@ -132,7 +132,9 @@ ECHOES = [
 
 
 @pytest.mark.parametrize(("status", "version"), ECHOES)
-def test_a_node_supersedes_its_status_at_another_address_if_nobody_acks_there(kit, told, node, status, version):
+def test_node_overrides_gossip_that_lists_it_at_another_address_if_nobody_answers_there(
+    kit, told, node, status, version
+):
     ping = check(kit, told, node, **status)
     effects = node.wake(Token(Purpose.IDENTITY_CHECK, number=ping.request_id), 6.0)
     assert (node.me.generation, node.me.incarnation) == version
@@ -140,7 +142,7 @@ def test_a_node_supersedes_its_status_at_another_address_if_nobody_acks_there(ki
 
 
 @pytest.mark.parametrize(("status", "version"), ECHOES)
-def test_a_node_supersedes_its_status_at_another_address_if_it_gets_its_own_ack_from_there(
+def test_node_overrides_gossip_that_lists_it_at_another_address_if_that_address_leads_to_itself(
     kit, told, node, status, version
 ):
     ping = check(kit, told, node, **status)
@@ -148,7 +150,7 @@ def test_a_node_supersedes_its_status_at_another_address_if_it_gets_its_own_ack_
     assert (node.me.generation, node.me.incarnation) == version
 
 
-def test_a_node_that_others_know_at_a_wrong_address_sends_its_own_from_then_on(kit, told, node):
+def test_node_adds_its_address_to_its_gossip_after_peers_listed_a_wrong_address(kit, told, node):
     """Otherwise a node with IPv4 and IPv6 would get the wrong address again with each new incarnation."""
     ping = check(kit, told, node)
     effects = node.receive(reply(kit, ping, kit.identity(1).boot_id, 1000), ("10.0.0.77", 7931), 5.1)
@@ -158,7 +160,7 @@ def test_a_node_that_others_know_at_a_wrong_address_sends_its_own_from_then_on(k
     assert {message.items.address for message, _ in sent} == {node.me.address}
 
 
-def test_of_two_nodes_with_one_id_the_lower_one_takes_a_new_id(kit, told, node):
+def test_loser_of_a_node_id_conflict_takes_a_new_id(kit, told, node):
     ping = check(kit, told, node, generation=1007)
     effects = node.receive(reply(kit, ping, b"\xff" * 8, 1007), ("10.0.0.77", 7931), 5.1)
     (conflict,) = of(effects, Conflict)
@@ -169,7 +171,7 @@ def test_of_two_nodes_with_one_id_the_lower_one_takes_a_new_id(kit, told, node):
     assert node.me.state is State.ALIVE
 
 
-def test_of_two_nodes_with_one_id_the_higher_one_keeps_it_and_reports_the_conflict(kit, told, node):
+def test_winner_of_a_node_id_conflict_keeps_its_id(kit, told, node):
     ping = check(kit, told, node, incarnation=3)
     effects = node.receive(reply(kit, ping, b"\x00" * 8, 1000), ("10.0.0.77", 7931), 5.1)
     assert of(effects, Conflict) == [Conflict(kit.id(1), None, ("10.0.0.77", 7931))]
@@ -187,7 +189,7 @@ def test_a_ping_from_the_same_node_id_is_acked_with_the_boot_id(kit, node):
 
 
 @pytest.mark.parametrize("rank", [Rank.LEFT, Rank.SUSPECT])
-def test_many_forged_statuses_cause_few_disk_writes_and_the_last_is_still_refuted(kit, told, node, rank):
+def test_flood_of_forged_statuses_causes_at_most_four_disk_writes(kit, told, node, rank):
     """Each new generation is written to disk. A push of 8000 such rows once blocked an agent for half a minute."""
     effects = []
     for turn in range(1000):
@@ -198,7 +200,7 @@ def test_many_forged_statuses_cause_few_disk_writes_and_the_last_is_still_refute
     assert node.identity.generation > forged.generation
 
 
-def test_a_node_that_hears_of_itself_at_the_highest_generation_takes_a_new_id(kit, told, node):
+def test_node_takes_a_new_id_if_gossip_shows_its_restart_counter_at_the_maximum(kit, told, node):
     echo = kit.row(1, generation=(1 << 63) - 1)
     echo = echo._replace(status=echo.status._replace(address=None))
     told(node, echo)
@@ -211,7 +213,7 @@ def test_a_leaving_node_does_not_refute_a_report_of_its_death(kit, told, node):
     assert (node.me.state, node.me.incarnation) == (State.LEFT, 0)
 
 
-def test_each_generation_starts_at_the_configured_initial_incarnation(kit, told, node):
+def test_incarnation_restarts_at_the_configured_initial_value_after_a_rollover(kit, told, node):
     marked = type(node)(node.identity, node.settings, Random(1), advertise=node.address)
     marked.begin_at_incarnation(500, 0.0)
     marked.start(0.0)

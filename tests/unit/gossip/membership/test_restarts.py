@@ -21,7 +21,7 @@ def rig(kit):
     return rig
 
 
-def test_state_that_a_restarted_member_does_not_republish_in_30_s_is_reported_gone_once(kit, rig):
+def test_node_drops_metadata_that_a_restarted_member_does_not_republish_within_30_s(kit, rig):
     rig.parts.member_updater.stop_awaiting_restarted_members(39.9)
     assert rig.entry(2).awaited_section_kinds() == (RECORD, ENGINES)
     rig.parts.member_updater.stop_awaiting_restarted_members(40.0)
@@ -40,7 +40,7 @@ def test_state_that_a_restarted_member_does_not_republish_in_30_s_is_reported_go
         pytest.param(2, 2, 1001, (), False, id="only the claim"),
     ],
 )
-def test_a_restarted_members_list_of_sections_is_complete_if_the_member_itself_sent_it(
+def test_node_stops_waiting_for_metadata_that_a_restarted_member_itself_no_longer_lists(
     kit, rig, sender, subject, generation, section_versions, is_whole
 ):
     row = kit.row(subject, generation=generation, section_versions=section_versions)
@@ -49,25 +49,25 @@ def test_a_restarted_members_list_of_sections_is_complete_if_the_member_itself_s
 
 
 @pytest.mark.parametrize(("difference", "awaited"), [(0, (RECORD,)), (1, (RECORD, ENGINES))])
-def test_a_restarted_members_list_of_sections_is_complete_if_its_ack_has_the_same_table_hash(rig, difference, awaited):
+def test_node_stops_waiting_for_a_restarted_members_old_metadata_once_table_hashes_match(rig, difference, awaited):
     summary = NO_SUMMARY._replace(table_hash=rig.core.table.hash + difference)
     rig.parts.merger.merge_summary(rig.ack(2, generation=1001)._replace(summary=summary), 11.0)
     assert rig.entry(2).awaited_section_kinds() == awaited
 
 
-def test_no_section_is_reported_as_gone_if_the_restarted_member_was_removed(kit, rig):
+def test_node_emits_no_metadata_event_for_a_restarted_member_that_was_removed(kit, rig):
     rig.core.table.remove(kit.id(2), 11.0)
     rig.parts.member_updater.stop_awaiting_restarted_members(50.0)
     assert rig.changes() == []
 
 
-def test_a_new_generation_clears_the_udp_broken_flag(rig):
+def test_member_restart_clears_the_members_udp_broken_flag(rig):
     rig.entry(3).udp_broken = True
     rig.hear_of(3, generation=1001)
     assert not rig.entry(3).udp_broken
 
 
-def test_no_section_is_reported_as_gone_for_a_tombstone(kit, rig):
+def test_node_emits_no_metadata_event_for_a_member_that_has_left(kit, rig):
     rig.hear_of(7, Rank.LEFT)
     rig.parts.sections.merge_section(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
     rig.hear_of(7, Rank.LEFT, generation=1001)

@@ -60,13 +60,13 @@ def receive_nack(kit, node, request, relay, now):
     node.receive(kit.frames.wrap(nack), relay, now)
 
 
-def test_hearing_of_any_suspect_makes_a_node_probe_its_three_successors_at_once(kit, node, suspect):
+def test_any_suspicion_makes_a_node_probe_the_next_three_nodes_by_id_at_once(kit, node, suspect):
     (timer,) = wakes(suspect(40, 10.0), Purpose.ROLL_CALL)
     assert timer.after == 0
     assert pinged(kit, node.wake(timer.token, 10.0)) == [2, 3, 4]
 
 
-def test_a_roll_call_probes_one_more_successor_for_each_missing_ack_up_to_a_limit(kit, node, suspect):
+def test_mass_failure_check_probes_one_more_member_for_each_missing_ack_up_to_a_limit(kit, node, suspect):
     suspect(40, 10.0)
     effects = call(node, 10.0)
     for effect in effects:  # the list grows
@@ -76,7 +76,7 @@ def test_a_roll_call_probes_one_more_successor_for_each_missing_ack_up_to_a_limi
 
 
 @pytest.mark.parametrize(("is_acked", "shown"), [(True, State.ALIVE), (False, State.SUSPECT)])
-def test_a_successor_that_answers_the_second_ping_is_not_accused(kit, node, suspect, is_acked, shown):
+def test_mass_failure_check_does_not_suspect_a_member_that_answers_the_second_ping(kit, node, suspect, is_acked, shown):
     suspect(40, 10.0)
     request = wakes(call(node, 10.0), Purpose.DIRECT)[0].token.number
     effects = node.wake(Token(Purpose.DIRECT, number=request), 10.5)
@@ -89,7 +89,7 @@ def test_a_successor_that_answers_the_second_ping_is_not_accused(kit, node, susp
     assert node._core.rtt is None, "its ack is no round trip of 0.6 s"
 
 
-def test_a_roll_call_skips_suspects_that_are_confirmed_or_already_accused_by_this_node(kit, node, told, suspect):
+def test_mass_failure_check_skips_suspects_that_need_no_further_confirmation(kit, node, told, suspect):
     suspect(2, 10.0, OTHERS)
     suspect(3, 10.0, (1,))
     told(node, kit.row(4, Rank.DEAD), now=10.0)
@@ -97,18 +97,18 @@ def test_a_roll_call_skips_suspects_that_are_confirmed_or_already_accused_by_thi
     assert pinged(kit, call(node, 10.0)) == [5, 6, 7]
 
 
-def test_suspicions_soon_after_a_roll_call_share_one_later_roll_call(node, suspect):
+def test_suspicions_in_quick_succession_share_one_mass_failure_check(node, suspect):
     suspect(40, 10.0)
     call(node, 10.0)
     timers = wakes([*suspect(41, 10.5), *suspect(42, 10.6)], Purpose.ROLL_CALL)
     assert [timer.after for timer in timers] == [1.5]
 
 
-def test_a_reported_death_without_accusers_starts_no_roll_call(kit, node, told):
+def test_death_report_alone_starts_no_mass_failure_check(kit, node, told):
     assert not wakes(told(node, kit.row(40, Rank.DEAD), now=10.0), Purpose.ROLL_CALL)
 
 
-def test_after_recent_refutations_only_suspects_that_are_near_on_the_ring_are_probed(kit, node, told, suspect):
+def test_mass_failure_check_probes_only_suspects_with_nearby_ids_after_recent_false_alarms(kit, node, told, suspect):
     suspect(40, 10.0, OTHERS)
     told(node, kit.row(40, incarnation=1), now=10.0)
     assert not pinged(kit, call(node, 10.0))
@@ -119,14 +119,14 @@ def test_after_recent_refutations_only_suspects_that_are_near_on_the_ring_are_pr
     assert pinged(kit, call(node, 12.0)) == [3]
 
 
-def test_a_roll_call_just_after_a_pause_of_this_node_probes_nobody(kit, node, suspect):
+def test_mass_failure_check_probes_nobody_just_after_a_local_pause(kit, node, suspect):
     suspect(40, 10.0)
     node.lagged(3.0, 13.0)
     assert not pinged(kit, call(node, 13.0))
 
 
 @pytest.mark.parametrize(("accusers", "is_held"), [(OTHERS, True), (OTHERS[:2], False)])
-def test_a_suspicion_is_extended_when_another_member_refutes_a_confirmed_suspicion(
+def test_node_delays_declaring_a_suspect_dead_when_another_confirmed_suspect_proves_alive(
     kit, node, told, suspect, accusers, is_held
 ):
     (timer,) = wakes(suspect(40, 0.0, OTHERS), Purpose.SUSPICION)
@@ -139,7 +139,7 @@ def test_a_suspicion_is_extended_when_another_member_refutes_a_confirmed_suspici
     assert state(kit, node, 40) is State.DEAD
 
 
-def test_refutations_of_others_extend_a_suspicion_at_most_to_the_timeout_for_one_accuser(kit, node, told, suspect):
+def test_false_alarms_about_other_members_extend_a_suspicion_only_up_to_the_maximum_timeout(kit, node, told, suspect):
     (timer,) = wakes(suspect(40, 0.0, OTHERS), Purpose.SUSPICION)
     second = 0
     while state(kit, node, 40) is State.SUSPECT and second < 100:
@@ -150,7 +150,7 @@ def test_refutations_of_others_extend_a_suspicion_at_most_to_the_timeout_for_one
     assert second == pytest.approx(suspicion_timeout(node.settings, COUNT, 0), abs=1)
 
 
-def test_refutations_of_others_do_not_extend_the_refused_timeout(kit, node, told, suspect):
+def test_false_alarms_about_other_members_do_not_extend_the_suspicion_of_a_closed_port(kit, node, told, suspect):
     (timer,) = wakes(suspect(40, 0.0, OTHERS, refused=OTHERS), Purpose.SUSPICION)
     suspect(41, 0.0, OTHERS)
     told(node, kit.row(41, incarnation=1), now=timer.after - 0.5)
@@ -158,7 +158,7 @@ def test_refutations_of_others_do_not_extend_the_refused_timeout(kit, node, told
     assert state(kit, node, 40) is State.DEAD
 
 
-def test_when_a_confirmed_suspicion_is_refuted_a_node_notifies_the_suspects_that_it_accused(kit, node, told, suspect):
+def test_node_warns_the_members_that_it_suspects_when_another_confirmed_suspect_proves_alive(kit, node, told, suspect):
     for number, accusers in ((2, (1, 51, 52)), (3, (1,)), (4, OTHERS), (40, OTHERS), (41, OTHERS)):
         suspect(number, 0.0, accusers)
     warnings = kit.opened(told(node, kit.row(40, incarnation=1), now=5.0), GossipMessage)
@@ -172,7 +172,7 @@ def test_when_a_confirmed_suspicion_is_refuted_a_node_notifies_the_suspects_that
     ("nack_at", "is_acked", "shown"),
     [(11.5, False, State.SUSPECT), (11.5, True, State.ALIVE), (13.5, False, State.ALIVE)],
 )
-def test_a_slightly_late_nack_in_a_roll_call_still_makes_the_target_a_suspect(
+def test_mass_failure_check_still_suspects_a_member_if_the_nack_is_slightly_late(
     kit, node, suspect, nack_at, is_acked, shown
 ):
     suspect(40, 10.0)
@@ -191,7 +191,7 @@ def called(roll_call, now):
     return [node_id[0] for node_id in roll_call.remaining_targets]
 
 
-def test_the_time_between_roll_calls_grows_with_the_probe_interval_and_the_local_health(kit):
+def test_mass_failure_checks_are_spaced_by_the_probe_interval_and_the_local_health_penalty(kit):
     rig = Rig(kit, probe_interval=3.0)
     rig.core.health.raise_score()
     rig.parts.prober.start_roll_call(10.0)
@@ -200,7 +200,7 @@ def test_the_time_between_roll_calls_grows_with_the_probe_interval_and_the_local
 
 
 @pytest.mark.parametrize(("refutations", "now", "first_called"), [(2, 13.5, 3), (1, 13.5, 2), (2, 14.0, 2)])
-def test_a_roll_call_probes_only_suspects_if_a_quarter_of_them_refuted_since_a_recent_call(
+def test_mass_failure_check_skips_healthy_members_if_a_quarter_of_the_suspects_just_refuted(
     kit, refutations, now, first_called
 ):
     rig = Rig(kit)
@@ -213,7 +213,7 @@ def test_a_roll_call_probes_only_suspects_if_a_quarter_of_them_refuted_since_a_r
     assert called(roll_call, now)[0] == first_called
 
 
-def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_its_identity(kit):
+def test_mass_failure_check_probes_nobody_while_the_node_is_cut_off_or_leaving(kit):
     rigs = resumed, isolated, leaving, checking = [Rig(kit) for _ in range(4)]
     resumed.core.no_accusations_until = 1.0
     isolated.core.health.isolated = leaving.core.is_leaving = checking.core.is_checking_identity = True
@@ -222,7 +222,7 @@ def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_i
     assert [called(RollCall(rig.core), 1.0) for rig in rigs] == [[2, 3, 4, 5], [], [], []]
 
 
-def test_a_successor_that_is_removed_during_a_roll_call_is_not_probed(kit):
+def test_mass_failure_check_skips_a_member_that_was_removed_meanwhile(kit):
     rig = Rig(kit, range(2, 7))
     rig.hear_of(2, Rank.SUSPECT)
     rig.parts.prober.start_roll_call(1.0)

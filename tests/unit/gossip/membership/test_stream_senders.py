@@ -50,7 +50,7 @@ def repeated_by_tcp(node, effects):
 
 
 @every_kind
-def test_an_unknown_sender_with_a_closed_port_cannot_change_the_member_table_by_tcp_or_udp(kit, node, say_left, kind):
+def test_unknown_sender_with_a_closed_port_cannot_change_the_member_table(kit, node, say_left, kind):
     before = node._core.table.hash
     (ask,) = repeated_by_tcp(node, say_left(kind, kit.speaker(66), 66))
     node.answered(ask.token, ConnectionRefused(closed=True), 1.6)
@@ -60,7 +60,7 @@ def test_an_unknown_sender_with_a_closed_port_cannot_change_the_member_table_by_
 
 @every_kind
 @pytest.mark.parametrize("lie", [(3, None), (3, 3), (3, 66), (1, None), (1, 1), (1, 66)])
-def test_a_stream_with_a_members_id_from_another_host_changes_nothing(kit, node, say_left, kind, lie):
+def test_node_ignores_a_tcp_message_that_uses_a_members_id_from_another_host(kit, node, say_left, kind, lie):
     sender, claimed = lie
     before = node._core.table.hash
     say_left(kind, kit.speaker(sender, incarnation=1), claimed)
@@ -69,9 +69,7 @@ def test_a_stream_with_a_members_id_from_another_host_changes_nothing(kit, node,
 
 @every_kind
 @pytest.mark.parametrize("sender", [3, 66])
-def test_a_stream_whose_sender_row_names_a_third_address_causes_no_packet_and_no_change(
-    kit, node, say_left, kind, sender
-):
+def test_node_ignores_a_tcp_message_whose_sender_claims_a_third_partys_address(kit, node, say_left, kind, sender):
     before = node._core.table.hash
     row = items.pack_row(MemberRow(kit.status(sender, incarnation=1)._replace(address=("203.0.113.9", 53))))
     effects = say_left(kind, kit.speaker(sender), sender, row, source=sender)
@@ -80,13 +78,13 @@ def test_a_stream_whose_sender_row_names_a_third_address_causes_no_packet_and_no
 
 
 @every_kind
-def test_a_stream_from_a_members_known_host_is_merged_at_once(kit, node, say_left, kind):
+def test_node_merges_a_tcp_message_from_a_members_known_host_at_once(kit, node, say_left, kind):
     say_left(kind, kit.speaker(3), 3, source=3)
     assert node.member(kit.id(2)).state is State.LEFT
 
 
 @every_kind
-def test_an_unknown_senders_stream_is_merged_only_after_its_own_ack_to_the_right_ping(kit, node, say_left, kind):
+def test_node_merges_an_unknown_senders_tcp_message_only_after_the_sender_acks_a_ping(kit, node, say_left, kind):
     effects = say_left(kind, kit.speaker(66), 66)
     ((ping, to),) = kit.opened(effects, Ping)
     node.receive(ack(kit, 66, ping.request_id + 1), to, 1.1)
@@ -116,7 +114,7 @@ def test_a_joining_node_becomes_a_member_only_after_it_acks_a_ping_over_udp_or_t
 
 
 @pytest.mark.parametrize("padding", [10, 60_000])
-def test_unproven_streams_are_bounded_and_a_flood_does_not_evict_that_of_another_host(kit, node, say_left, padding):
+def test_flood_of_unverified_tcp_messages_does_not_evict_another_hosts_pending_message(kit, node, say_left, padding):
     ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(7), 7, source=7), Ping)
     for number in range(1, 301):
         stranger = SenderStatus(number.to_bytes(16, "big"), 1, 0)
@@ -127,7 +125,7 @@ def test_unproven_streams_are_bounded_and_a_flood_does_not_evict_that_of_another
 
 
 @pytest.mark.parametrize(("hosts", "most"), [(1, MAX_STREAMS_PER_HOST), (100, MAX_STREAMS)])
-def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
+def test_node_limits_how_many_tcp_pings_it_has_open_to_verify_senders(kit, node, say_left, hosts, most):
     def asked(number):
         host = 66 + number % hosts
         return repeated_by_tcp(node, say_left(wire.PING, kit.speaker(number), host, source=host))
@@ -139,13 +137,13 @@ def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
     assert asked(200)
 
 
-def test_a_restarted_member_behind_a_proxy_has_its_ack_merged_but_not_its_stream(kit, node, say_left):
+def test_node_learns_of_a_members_restart_from_a_tcp_ping_when_the_member_is_behind_a_proxy(kit, node, say_left):
     (ask,) = repeated_by_tcp(node, say_left(wire.SYNC, kit.speaker(3, generation=2000), 3))
     node.answered(ask.token, kit.node(3, generation=2000).serve(ask.payload, node.address, 1.5)[0], 1.6)
     assert (node.member(kit.id(3)).generation, node.member(kit.id(2)).state) == (2000, State.ALIVE)
 
 
-def test_a_stream_with_this_nodes_id_is_not_merged_after_this_nodes_own_ack(kit, node, say_left):
+def test_tcp_message_that_spoofs_the_receivers_id_is_not_verified_by_the_receivers_own_ack(kit, node, say_left):
     (ask,) = repeated_by_tcp(node, say_left(wire.PUSH, kit.speaker(1), 66))
     node.answered(ask.token, node.serve(ask.payload, node.address, 1.5)[0], 1.6)
     assert node.member(kit.id(2)).state is State.ALIVE
@@ -168,7 +166,7 @@ def push(rig, sender, claimed, source, size=0, **version):
         pytest.param(66, 1, 1, [], id="a stranger with this node's address"),
     ],
 )
-def test_an_unverified_sender_is_pinged_only_if_its_ack_could_update_the_member_table(
+def test_node_pings_an_unverified_sender_only_if_the_ack_could_update_the_member_table(
     kit, sender, claimed, source, pinged
 ):
     rig = Rig(kit)
@@ -183,7 +181,7 @@ def test_pings_to_dead_members_that_connect_from_another_host_are_limited_to_ten
     assert rig.receivers(Ping) == list(range(10, 20))
 
 
-def test_requests_share_a_ping_only_if_they_claim_the_same_address(kit):
+def test_tcp_messages_share_a_verification_ping_only_if_they_state_the_same_address(kit):
     rig = Rig(kit)
     requests = [push(rig, 7, host, host, size=wire.MAX_STREAM_BYTES) for host in (66, 7, 7)]
     assert rig.receivers(Ping) == [66, 7]

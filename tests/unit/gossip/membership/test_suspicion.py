@@ -26,13 +26,13 @@ def test_a_suspect_is_dead_at_its_deadline_and_not_before(kit, rig, accusers, se
     assert rig.entry(2).state is State.DEAD
 
 
-def test_an_update_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
+def test_death_report_about_a_confirmed_suspect_sets_no_second_timer(rig):
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(2, Rank.DEAD, now=1.0)
     assert (rig.delays(Purpose.SUSPICION), rig.changes()) == ([4.0], [ChangeKind.SUSPECTED])
 
 
-def test_a_second_accuser_of_a_suspect_triggers_no_second_burst_of_probes(rig):
+def test_second_suspicion_of_the_same_member_triggers_no_second_burst_of_probes(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(7,))
     rig.parts.prober.start_roll_call(0.0)
     rig.hear_of(2, Rank.SUSPECT, accusers=(8,))
@@ -55,7 +55,7 @@ def test_the_timer_of_a_suspect_that_left_or_was_removed_does_nothing(kit, rig):
 
 
 @pytest.mark.parametrize(("rank", "shown"), [(Rank.SUSPECT, State.SUSPECT), (Rank.DEAD, State.DEAD)])
-def test_a_gossiped_status_applies_at_once_to_a_member_that_is_dead_or_unconfirmed(rig, rank, shown):
+def test_gossip_applies_at_once_to_a_member_that_is_not_known_to_be_alive(rig, rank, shown):
     rig.let_die(2, 0.0)
     rig.entry(3).is_unconfirmed = True
     for number in (2, 3):
@@ -73,7 +73,7 @@ def test_a_gossiped_status_applies_at_once_to_a_member_that_is_dead_or_unconfirm
         pytest.param(CONFIRMED, {"rank": Rank.DEAD}, False, id="is declared dead"),
     ],
 )
-def test_a_suspicion_is_extended_by_two_intervals_only_if_another_confirmed_suspect_refutes(
+def test_suspicion_lasts_two_more_probe_intervals_when_another_confirmed_suspect_proves_alive(
     kit, before, after, is_held
 ):
     rig = Rig(kit, probe_interval=2.0)
@@ -87,7 +87,7 @@ def test_a_suspicion_is_extended_by_two_intervals_only_if_another_confirmed_susp
     assert rig.entry(2).state is State.DEAD
 
 
-def test_the_return_of_a_dead_member_extends_no_other_suspicion(kit, rig):
+def test_dead_members_return_does_not_extend_the_suspicion_of_another_member(kit, rig):
     rig.let_die(3, 0.0)
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(3, incarnation=1, now=3.5)
@@ -95,7 +95,7 @@ def test_the_return_of_a_dead_member_extends_no_other_suspicion(kit, rig):
     assert rig.entry(2).state is State.DEAD
 
 
-def test_refutations_make_a_node_notify_its_other_suspects_at_most_once_per_interval(rig):
+def test_node_warns_a_suspected_member_at_most_once_per_probe_interval(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(1,))
     for incarnation, now in enumerate([0.0, 1.0, 1.5, 2.0]):
         rig.hear_of(3, Rank.SUSPECT, accusers=(1, 8, 9), incarnation=incarnation, now=now)
@@ -114,7 +114,7 @@ def test_a_member_without_an_address_is_not_notified_of_its_reported_death(rig):
     assert (rig.entry(7).state, rig.sent()) == (State.SUSPECT, [])
 
 
-def test_suspicions_and_deaths_are_gossiped_without_the_versions_of_sections(kit, rig):
+def test_gossip_about_a_suspicion_or_death_omits_the_members_metadata_versions(kit, rig):
     section_versions = (SectionVersion(SectionKind.RECORD, 1, bytes(8)),)
     rig.hear_of(2, section_versions=section_versions)
     assert rig.next_gossip().rows == (kit.row(2, section_versions=section_versions),)
@@ -125,7 +125,7 @@ def test_suspicions_and_deaths_are_gossiped_without_the_versions_of_sections(kit
     assert rig.next_gossip().rows == (kit.row(2, Rank.DEAD),)
 
 
-def test_a_dead_members_return_counts_as_recent_cluster_growth_but_a_refutation_does_not(rig):
+def test_dead_members_return_counts_as_cluster_growth_unlike_a_suspects_refutation(rig):
     rig.hear_of(2, Rank.SUSPECT)
     rig.let_die(3, 0.0)
     for number, is_young in [(2, False), (3, True)]:

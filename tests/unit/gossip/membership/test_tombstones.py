@@ -36,35 +36,35 @@ def test_a_member_that_left_is_shown_for_a_day_and_remembered_for_a_week(kit, ri
     ("section_versions", "age", "is_kept"),
     [((), 7 * DAY, True), ((), 7 * DAY + 1, False), (TRANSIENT, DAY - 1, True), (TRANSIENT, DAY, False)],
 )
-def test_a_gossiped_tombstone_older_than_the_retention_period_is_ignored(rig, section_versions, age, is_kept):
+def test_node_ignores_gossip_about_a_member_that_left_before_the_retention_period(rig, section_versions, age, is_kept):
     rig.hear_of(7, Rank.LEFT, section_versions=section_versions, age=age)
     assert (rig.entry(7) is not None) is is_kept
 
 
-def test_a_leave_that_is_reported_without_an_age_is_dated_now(rig):
+def test_leave_report_without_an_age_gets_the_current_time(rig):
     rig.hear_of(7, Rank.LEFT, now=100.0)
     assert rig.entry(7).ended_at == 100.0
 
 
 @pytest.mark.parametrize("number", [2, 7], ids=["known", "new"])
-def test_an_age_in_the_row_of_a_living_member_is_ignored(rig, number):
+def test_node_ignores_a_time_since_death_in_gossip_about_an_alive_member(rig, number):
     rig.hear_of(number, age=2 * DAY)
     assert not rig.entry(number).is_reaped
 
 
-def test_forgetting_a_member_backdates_its_end_by_a_day_without_marking_it_timed_out(kit, rig):
+def test_forgetting_a_member_backdates_its_departure_by_a_day(kit, rig):
     rig.parts.member_updater.forget_member(kit.id(2), 100.0)
     rig.parts.member_updater.reap_gone_members(101.0)
     assert (rig.entry(2).ended_at, rig.entry(2).has_timed_out) == (100.0 - DAY, False)
 
 
-def test_a_tombstone_with_a_new_incarnation_rejoins_as_an_ordinary_member(rig):
+def test_long_dead_member_rejoins_normally_with_a_higher_incarnation(rig):
     rig.hear_of(7, Rank.DEAD, age=DAY)
     rig.hear_of(7, incarnation=1)
     assert (rig.changes(), rig.entry(7).is_reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
 
 
-def test_a_transient_member_is_gossiped_as_forgotten_five_intervals_after_it_leaves(kit):
+def test_node_forgets_an_ephemeral_member_five_probe_intervals_after_the_member_leaves(kit):
     rig = Rig(kit, probe_interval=2.0)
     rig.hear_of(2, Rank.LEFT, section_versions=TRANSIENT, now=100.0)
     rig.hear_of(3, Rank.LEFT, now=100.0)
@@ -76,7 +76,7 @@ def test_a_transient_member_is_gossiped_as_forgotten_five_intervals_after_it_lea
     assert (rig.next_gossip().ages, rig.entry(2).ended_at) == (((kit.id(2), DAY),), 110.0 - DAY)
 
 
-def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_possibly_partitioned(kit, monkeypatch):
+def test_node_drops_the_oldest_records_of_departed_ephemeral_members_above_the_limit(kit, monkeypatch):
     monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", 2)
     rig = Rig(kit, ())
     rig.let_die(2, 1.0, section_versions=TRANSIENT)
@@ -98,7 +98,7 @@ def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_poss
         ([(Rank.LEFT, ())], False),
     ],
 )
-def test_a_node_whose_last_peers_were_transient_is_not_isolated(kit, peers, is_alone, was_isolated):
+def test_node_does_not_consider_itself_cut_off_when_only_ephemeral_peers_have_died(kit, peers, is_alone, was_isolated):
     rig = Rig(kit, ())
     for number, (rank, section_versions) in enumerate(peers, start=2):
         rig.hear_of(number, rank, section_versions=section_versions)
@@ -109,7 +109,7 @@ def test_a_node_whose_last_peers_were_transient_is_not_isolated(kit, peers, is_a
     assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)
 
 
-def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
+def test_node_gossips_a_forget_command_before_other_updates(kit, rig):
     rig.hear_of(7)
     rig.parts.member_updater.forget_member(kit.id(2), 1.0)
     assert rig.next_gossip().rows == (kit.row(2, Rank.LEFT), kit.row(7))
@@ -127,7 +127,7 @@ def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
         pytest.param(Rank.DEAD, 100, DAY, False, False, id="the member has not left"),
     ],
 )
-def test_a_member_is_marked_forgotten_when_its_gossiped_tombstone_age_jumps_to_a_day(
+def test_node_forgets_a_dead_member_when_gossip_backdates_the_death_by_a_day(
     rig, rank, now, age, was_paused, is_forgotten
 ):
     rig.let_die(2, 0.0)

@@ -87,7 +87,7 @@ def test_a_ping_of_an_unknown_sender_is_answered(kit, node):
 
 
 @pytest.mark.parametrize("view", [(1000, Rank.LEFT, 0), (1001, Rank.ALIVE, 0), (1000, Rank.SUSPECT, 1 << 31)])
-def test_the_ping_of_an_unknown_sender_raises_the_generation_only_after_that_sender_has_acked(kit, node, view):
+def test_unknown_sender_cannot_raise_a_nodes_restart_counter_before_acking_a_ping(kit, node, view):
     data = kit.frames.wrap(
         wire.pack_probe_header(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.pack_ping_target(kit.id(1), *view)
     )
@@ -123,7 +123,7 @@ def test_an_unknown_sender_becomes_a_member_when_it_proves_its_address(kit, node
     assert node.member(kit.id(30)) is not None
 
 
-def test_an_ack_from_another_source_admits_its_sender_at_the_pinged_address(kit, node):
+def test_node_admits_a_sender_at_the_pinged_address_even_if_the_ack_comes_from_another_address(kit, node):
     """A machine with several addresses may answer from another one than the one that was asked."""
     ((asked, _),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     node.receive(ack(kit, 9, asked.request_id), VICTIM, 1.1)
@@ -136,7 +136,7 @@ def test_an_ack_with_a_wrong_request_id_admits_no_member(kit, node):
     assert node.alive == 1
 
 
-def test_a_seed_is_admitted_at_the_pinged_address_and_later_listed_at_its_advertised_address(kit, node):
+def test_seeds_advertised_address_replaces_the_address_at_which_it_was_first_pinged(kit, node):
     node.join(0.0)
     node._parts.joiner.mark_joined()
     node._parts.seed_search.resolve_seeds()
@@ -149,7 +149,7 @@ def test_a_seed_is_admitted_at_the_pinged_address_and_later_listed_at_its_advert
     assert node.member(kit.id(9)).address == kit.address(9)
 
 
-def test_a_not_me_from_an_unknown_node_ends_the_identity_check(kit, node):
+def test_duplicate_id_check_ends_when_a_different_node_answers_the_ping(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
     status = MemberStatus(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
     effects = node.receive(kit.gossip(2, items.pack_row(MemberRow(status))), kit.address(2), 1.0)
@@ -161,7 +161,7 @@ def test_a_not_me_from_an_unknown_node_ends_the_identity_check(kit, node):
     assert (node.me.incarnation, node.alive) == (4, 2)
 
 
-def test_a_new_node_that_answers_a_ping_meant_for_the_previous_owner_of_its_address_is_admitted(kit, node):
+def test_node_admits_a_new_peer_that_answers_at_a_former_members_address(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
     node._parts.prober.ping_dead_member(node._core.table.get(kit.id(2)), 1.0)
     ((asked, _),) = kit.opened(node._core.take_effects(), Ping)
@@ -176,7 +176,7 @@ def test_at_most_50_unknown_senders_a_second_are_pinged(kit, node):
     assert 0 < len(sent) <= 50
 
 
-def test_a_new_generation_in_a_stream_without_an_address_is_ignored_until_its_row_arrives(kit, node):
+def test_node_ignores_a_members_restart_until_the_members_new_address_arrives(kit, node):
     """A member restarted at another address. Its first message comes over a stream and does not contain the address."""
     node.meet(kit.speaker(2), kit.address(2))
     reborn, source = kit.speaker(2, generation=2000), ("10.0.0.77", 40_000)
@@ -219,7 +219,7 @@ def test_replies_to_an_unknown_senders_sync_request_total_no_more_bytes_than_the
         pytest.param(2, 60, 61, 61, id="a member names its own"),
     ],
 )
-def test_the_address_in_an_ack_is_believed_only_from_a_member_or_from_the_pinged_address(
+def test_node_trusts_the_address_in_an_ack_only_from_a_member_or_the_pinged_address(
     kit, sender, source, claimed, believed
 ):
     rig = Rig(kit)
@@ -228,21 +228,21 @@ def test_the_address_in_an_ack_is_believed_only_from_a_member_or_from_the_pinged
     assert senders.sender_address(answer, kit.address(source)) == kit.address(believed)
 
 
-def test_no_sender_address_is_derived_from_a_ping_request_or_a_relayed_ack(kit):
+def test_node_does_not_infer_a_senders_address_from_indirect_ping_messages(kit):
     rig = Rig(kit)
     request = PingRequest(1, kit.speaker(2), kit.id(3), 1000, kit.address(3), 400, MessageItems(address=kit.address(3)))
     for message in (request, rig.ack(2)._replace(flags=MessageFlag.RELAYED)):
         assert rig.parts.unknown_senders.sender_address(message, kit.address(4)) is None
 
 
-def test_gossip_with_the_request_id_of_a_ping_does_not_prove_its_sender(kit):
+def test_gossip_that_reuses_the_request_id_of_a_ping_does_not_verify_the_sender(kit):
     senders = Rig(kit).parts.unknown_senders
     assert not senders.is_trusted_sender(
         GossipMessage(senders.ping_address(kit.address(7), 1.0), kit.speaker(7), 0, MessageItems())
     )
 
 
-def test_the_ping_to_an_unknown_sender_keeps_its_byte_limit_on_a_node_with_vitals_behind_nat(kit):
+def test_ping_to_an_unknown_sender_stays_within_its_byte_limit_behind_nat(kit):
     rig = Rig(kit)
     rig.node.set_vitals(Vitals(), 0.0)
     rig.core.record_observed_address(kit.address(66))

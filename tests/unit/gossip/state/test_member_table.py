@@ -47,7 +47,7 @@ def test_equal_tables_have_equal_hashes_whatever_the_order(kit):
     assert one.hash != filled(kit, [1, 2]).hash
 
 
-def test_the_table_hash_changes_with_incarnation_death_and_sections_but_not_with_suspicion(kit):
+def test_member_table_hash_reflects_deaths_and_updates_but_not_suspicions(kit):
     table = filled(kit, [1, 2])
     start = table.hash
     entry = table.get_for_update(kit.id(2))

@@ -76,7 +76,7 @@ def begun(kit, node: Node, seed: int, now: float):
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.3])
-def test_a_join_without_tcp_exchanges_rows_sections_and_vitals(kit, told, loss):
+def test_join_over_udp_alone_exchanges_members_metadata_and_load_metrics(kit, told, loss):
     seed, joiner = filled(kit, told, 1, range(3, 90)), kit.node(2)
     joiner.publish(SectionKind.RECORD, b"of the joiner", 0.0)
     joiner.publish(SectionKind.SCHEDULE, b"cordoned", 0.0)
@@ -92,7 +92,7 @@ def test_a_join_without_tcp_exchanges_rows_sections_and_vitals(kit, told, loss):
     assert len(wires.sizes) < 200
 
 
-def test_a_reply_is_never_longer_than_its_request(kit, told):
+def test_udp_sync_reply_is_never_larger_than_its_request(kit, told):
     seed, joiner = filled(kit, told, 1, range(3, 90)), kit.node(2)
     wires = Datagrams(kit, seed, joiner)
     wires.run(2, begun(kit, joiner, 1, 10.0))
@@ -101,7 +101,7 @@ def test_a_reply_is_never_longer_than_its_request(kit, told):
 
 
 @pytest.mark.parametrize("padding", [0, 20, 100, 400])
-def test_a_short_page_request_gets_a_reply_that_is_no_longer(kit, told, padding):
+def test_small_udp_sync_request_gets_a_reply_of_at_most_the_same_size(kit, told, padding):
     node = filled(kit, told, 1, range(3, 90))
     body = [
         items.pack_position(SyncPosition()),
@@ -114,7 +114,7 @@ def test_a_short_page_request_gets_a_reply_that_is_no_longer(kit, told, padding)
     assert len(sent.data) <= len(request)
 
 
-def test_a_sync_that_times_out_over_tcp_makes_the_tables_equal_by_datagrams(kit, told):
+def test_sync_falls_back_to_udp_when_tcp_times_out(kit, told):
     one, other = filled(kit, told, 1, range(3, 40)), filled(kit, told, 2, range(30, 80))
     told(one, kit.row(2), sender=2)
     told(other, kit.row(1), sender=1)
@@ -133,7 +133,7 @@ def test_a_sync_that_times_out_over_tcp_makes_the_tables_equal_by_datagrams(kit,
     assert one._parts.stream_sync._partner is None
 
 
-def test_a_section_larger_than_a_page_is_left_out_and_the_join_completes(kit, told):
+def test_join_over_udp_skips_metadata_too_large_for_a_datagram(kit, told):
     seed, joiner = filled(kit, told, 1, range(3, 20)), kit.node(2)
     seed.publish(SectionKind.HISTORY, bytes(5000), 1.0)
     Datagrams(kit, seed, joiner).run(2, begun(kit, joiner, 1, 10.0))
@@ -178,7 +178,7 @@ def test_a_busy_seed_redirects_a_join_by_datagrams_to_other_members(kit, told):
     assert ask.to == kit.address(4)
 
 
-def test_an_unsolicited_page_is_ignored(kit):
+def test_node_ignores_an_unsolicited_udp_sync_reply(kit):
     node = kit.node(1)
     answer = wire.pack_message(wire.PAGED, kit.speaker(9), (items.pack_row(kit.row(4)),), request_id=12)
     node.receive(kit.frames.wrap(answer), kit.address(9), 1.0)

@@ -100,7 +100,7 @@ def test_a_join_that_fails_during_the_backoff_sets_no_second_timer(kit):
     assert [len(join_timers(node.resolved([], NOW))) for _ in range(2)] == [1, 0]
 
 
-def test_an_attempt_asks_three_remembered_addresses_after_the_seeds(kit):
+def test_join_attempt_tries_three_saved_peer_addresses_after_the_seeds(kit):
     node = kit.node(2, remembered=[kit.address(number) for number in range(3, 9)])
     asked = []
     # The start has asked three addresses, which hold the places until they fail.
@@ -144,7 +144,7 @@ def test_a_stored_peer_address_that_comes_online_late_still_joins_the_cluster():
     assert cluster.run_until(cluster.is_converged, 120.0)
 
 
-def test_every_page_brings_the_sections_of_its_members(kit):
+def test_paginated_join_delivers_all_member_metadata_without_extra_fetches(kit):
     joiner = kit.node(2)
     carried = Wire(kit, joiner, seed_of(kit, 1)).run()
     assert (with_both_sections(joiner), joiner.joined) == (len(MEMBERS), True)
@@ -152,7 +152,7 @@ def test_every_page_brings_the_sections_of_its_members(kit):
     assert carried.count(PullRequest) == 0
 
 
-def test_of_several_seeds_only_one_is_asked_for_the_later_pages(kit):
+def test_joining_node_fetches_the_later_pages_of_the_member_table_from_only_one_seed(kit):
     alone = Wire(kit, kit.node(2), seed_of(kit, 1)).run()
     joiner = kit.node(2)
     carried = Wire(kit, joiner, *(seed_of(kit, number) for number in (1, 3, 4))).run()
@@ -167,7 +167,7 @@ def test_member_state_too_large_for_a_sync_page_is_pulled_after_the_join(kit, mo
     assert with_both_sections(joiner) == len(MEMBERS)
 
 
-def test_between_the_pages_a_joiner_takes_part_in_no_other_sync(kit):
+def test_joining_node_refuses_other_syncs_until_it_has_the_whole_member_table(kit):
     seed, joiner = seed_of(kit, 1), kit.node(2)
     carried, request = Wire(kit, joiner, seed), seed._parts.stream_sync.build_sync_request(joining=False)
 
@@ -220,7 +220,7 @@ def test_a_joining_node_learns_which_nodes_were_forgotten_while_it_was_offline(k
     assert (late.forgotten(), late.missing_addresses(), late.member(kit.id(7))) == ({kit.id(7)}, (), None)
 
 
-def test_forgetting_an_absent_node_does_not_hide_that_node_if_it_is_still_running(kit, told):
+def test_forgetting_an_unreachable_node_has_no_effect_if_that_node_is_still_running(kit, told):
     cut_off, other = kit.node(1), kit.node(2)
     told(other, kit.row(7))
     cut_off.forget_absent(kit.id(7), kit.address(7), 1.0)

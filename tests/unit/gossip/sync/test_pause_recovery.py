@@ -36,14 +36,14 @@ def reply(kit, sender: int, hashes, *rows, flags: int = 0) -> bytes:
     return kit.frames.wrap(wire.pack_message(wire.SYNCED, kit.speaker(sender), body, flags=flags))
 
 
-def test_after_a_pause_a_node_starts_a_sync_and_accuses_nobody_until_it_completes(kit, node):
+def test_node_suspects_nobody_after_a_pause_until_a_sync_completes(kit, node):
     ask = sync(kit, node, node.lagged(5.0, 10.0), 10.0)
     assert node._core.no_accusations_until > 10.0
     node.answered(ask.token, reply(kit, 2, node._core.table.bucket_hashes), 10.1)
     assert node._core.no_accusations_until < 10.1
 
 
-def test_after_a_pause_without_a_successful_sync_a_node_accuses_again_after_one_sync_interval(kit, node):
+def test_node_resumes_failure_detection_one_sync_interval_after_a_pause_even_without_a_sync(kit, node):
     node.lagged(5.0, 10.0)
     assert node._core.no_accusations_until == 10.0 + node.settings.sync_interval
 
@@ -66,7 +66,7 @@ def test_a_pause_of_less_than_an_hour_does_not_make_the_table_stale(kit, node):
     assert not node._core.is_stale
 
 
-def test_after_a_pause_of_an_hour_a_node_gossips_and_syncs_only_its_own_row(kit, told, node):
+def test_node_spreads_only_its_own_status_after_a_pause_of_an_hour(kit, told, node):
     effects = node.resumed(HOUR, 10.0)
     assert node._core.is_stale
     assert any(isinstance(e, Note) and e.event == "members.stale" for e in effects)
@@ -81,7 +81,7 @@ def test_after_a_pause_of_an_hour_a_node_gossips_and_syncs_only_its_own_row(kit,
     assert [row.status.node_id for row in answer.items.rows] == [kit.id(1)]
 
 
-def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit, told, node):
+def test_node_drops_members_that_no_peer_confirms_after_a_long_pause(kit, told, node):
     told(node, kit.row(6), sender=6)
     told(node, kit.row(7), sender=7)
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
@@ -97,14 +97,14 @@ def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit,
     assert kit.id(6) not in node._core.table.living
 
 
-def test_a_sync_with_another_stale_node_leaves_the_table_stale(kit, node):
+def test_member_table_stays_stale_after_a_sync_with_another_stale_node(kit, node):
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
     node.answered(ask.token, reply(kit, 2, node._core.table.bucket_hashes, flags=MessageFlag.STALE), 11.0)
     assert node._core.is_stale
     assert node._core.no_accusations_until < 11.0
 
 
-def test_a_stale_table_that_no_sync_confirms_is_trusted_again_after_a_sync_interval(kit, node):
+def test_node_trusts_its_stale_member_table_again_after_one_sync_interval(kit, node):
     node.resumed(HOUR, 10.0)
     now = 10.0
     while node._core.is_stale:
@@ -126,7 +126,7 @@ def test_an_hour_without_any_packet_makes_the_table_stale(kit, node):
     assert all(m.sender.node_id == kit.id(1) for m, _ in kit.opened(effects, Ping))
 
 
-def test_a_stale_node_still_answers_and_still_shows_its_members(kit, node):
+def test_node_with_a_stale_member_table_still_answers_pings(kit, node):
     node.resumed(HOUR, 10.0)
     assert node.member(kit.id(3)).state is State.ALIVE
     header = wire.pack_probe_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
@@ -134,7 +134,7 @@ def test_a_stale_node_still_answers_and_still_shows_its_members(kit, node):
     assert any(isinstance(e, Send) for e in node.receive(ping, kit.address(2), 11.0))
 
 
-def test_a_join_by_datagrams_confirms_the_rows_of_equal_buckets(kit, told, node):
+def test_rejoin_over_udp_keeps_the_members_that_the_seed_also_knows(kit, told, node):
     seed = kit.node(2)
     for number in (1, 3):
         told(seed, kit.row(number), sender=number)

@@ -58,7 +58,7 @@ def joined(kit, pair, now: float = 1.0) -> tuple[Node, Node, list]:
     return seed, joiner, pair.carry(joiner, seed, asks, now)
 
 
-def test_a_join_brings_rows_sections_and_vitals_both_ways(kit, pair):
+def test_join_exchanges_members_metadata_and_load_metrics_in_one_request(kit, pair):
     seed, joiner, effects = joined(kit, pair)
     assert pair.kinds() == ["SyncRequest"]
     assert states(seed) == states(joiner) == {kit.id(1): State.ALIVE, kit.id(2): State.ALIVE}
@@ -145,7 +145,7 @@ def test_a_ping_with_an_equal_table_hash_starts_no_sync(kit, pair):
 
 
 @pytest.mark.parametrize("knows", ["pinger", "pinged"])
-def test_tables_that_still_differ_after_gossip_has_settled_are_made_equal_by_a_sync(kit, pair, told, knows):
+def test_sync_repairs_member_tables_that_still_differ_after_gossip_has_settled(kit, pair, told, knows):
     seed, joiner, _ = joined(kit, pair)
     learned = joiner if knows == "pinger" else seed
     told(learned, kit.row(30), sender=30, now=2.0)
@@ -159,7 +159,7 @@ def test_tables_that_still_differ_after_gossip_has_settled_are_made_equal_by_a_s
     assert kit.id(30) in (seed if learned is joiner else joiner)._parts.broadcaster.rows
 
 
-def test_a_table_difference_that_gossip_may_still_deliver_starts_no_sync(kit, pair, told):
+def test_node_starts_no_sync_for_a_difference_that_gossip_may_still_repair(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     now = 60.0
     told(joiner, kit.row(30, Rank.LEFT), sender=1, now=now - 0.1)
@@ -167,7 +167,7 @@ def test_a_table_difference_that_gossip_may_still_deliver_starts_no_sync(kit, pa
     assert not [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_after_a_recent_join_a_table_difference_starts_a_sync_at_once_but_only_once_a_second(kit, pair, told):
+def test_differing_member_tables_trigger_an_immediate_sync_just_after_a_member_joined(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=20.0)
 
@@ -183,7 +183,7 @@ def sync_timers(effects):
     return [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_a_table_that_keeps_changing_syncs_with_a_backoff_that_equal_hashes_reset(kit, pair, told):
+def test_syncs_back_off_while_the_member_table_keeps_changing(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
 
     def starts_sync(now):
@@ -200,7 +200,7 @@ def test_a_table_that_keeps_changing_syncs_with_a_backoff_that_equal_hashes_rese
     assert list(filter(starts_sync, range(160, 164))) == [161, 163]
 
 
-def test_a_sync_without_updates_does_not_delay_the_next_sync_after_table_hashes_have_matched(kit, pair, told):
+def test_matching_table_hashes_cancel_the_cooldown_after_a_fruitless_sync(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=2.0)
     effects = seed.receive(ping_from(kit, joiner, 60.0), kit.address(2), 60.0)
@@ -211,7 +211,7 @@ def test_a_sync_without_updates_does_not_delay_the_next_sync_after_table_hashes_
     assert sync_timers(seed.receive(ping_from(kit, joiner, 80.0), kit.address(2), 80.0))
 
 
-def test_a_sync_without_updates_is_not_repeated_for_a_sync_interval(kit, pair, told):
+def test_node_waits_one_sync_interval_after_a_sync_that_brought_no_updates(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=2.0)
     ping = ping_from(kit, joiner, 60.0)
@@ -274,7 +274,7 @@ def test_dead_members_and_unreached_seeds_are_pinged_periodically(kit, told):
     assert {kit.address(2), kit.address(50)} <= reached
 
 
-def test_dead_members_are_pinged_until_their_tombstone_is_dropped(kit, told):
+def test_node_keeps_pinging_a_dead_member_for_a_week(kit, told):
     """Two sites were disconnected for a weekend. No other node can tell them of each other."""
     node = kit.node(1)
     for timer in [e for e in told(node, kit.row(2, Rank.SUSPECT), now=1.0) if isinstance(e, Wake)]:

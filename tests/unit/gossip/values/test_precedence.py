@@ -30,7 +30,7 @@ def test_merging_equal_suspicions_combines_their_accusers_and_keeps_the_lowest_i
     assert merge_statuses(one, other, MOST).accusers == kit.status(2, Rank.SUSPECT, accusers=(3, 4, 5)).accusers
 
 
-def test_merging_a_status_with_nothing_new_returns_the_held_object(kit):
+def test_merging_a_status_with_nothing_new_returns_the_existing_object(kit):
     held = kit.status(2, Rank.SUSPECT, accusers=(3, 4))
     assert merge_statuses(held, kit.status(2, Rank.SUSPECT, accusers=(4,)), MOST) is held
     assert merge_statuses(held, kit.status(2), MOST) is held
@@ -42,7 +42,7 @@ def test_a_missing_address_is_filled_in_only_from_a_status_of_the_same_incarnati
     assert merge_statuses(held, kit.status(2, incarnation=1)._replace(address=None), MOST).address is None
 
 
-def test_a_status_is_outdated_by_its_generation_and_incarnation_but_not_by_its_rank(kit):
+def test_status_counts_as_outdated_only_if_its_version_is_lower(kit):
     held = kit.status(2, Rank.DEAD, incarnation=4)
     assert is_outdated(kit.status(2, Rank.DEAD, incarnation=3), held)
     assert not is_outdated(kit.status(2, incarnation=4), held)

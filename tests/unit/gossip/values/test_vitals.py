@@ -24,7 +24,7 @@ FULL = Vitals(
 )
 
 
-def test_vitals_pack_into_30_bytes_and_unpack_unchanged():
+def test_load_metrics_round_trip_through_30_bytes():
     assert len(FULL.pack()) == PACKED_BYTES == 30
     assert Vitals.unpack(FULL.pack()) == FULL
 
@@ -45,7 +45,7 @@ def test_a_value_out_of_range_is_clamped(field):
 
 
 @pytest.mark.parametrize("size", [0, 29, 31])
-def test_vitals_that_are_not_30_bytes_long_are_refused(size):
+def test_unpacking_load_metrics_rejects_any_length_other_than_30_bytes(size):
     with pytest.raises(WireError, match="30 bytes"):
         Vitals.unpack(bytes(size))
 
@@ -64,5 +64,5 @@ def test_vitals_that_are_not_30_bytes_long_are_refused(size):
         ({"power_source": 0}, True),
     ],
 )
-def test_a_change_of_vitals_is_significant_only_from_a_threshold(change, worth):
+def test_change_in_load_metrics_is_significant_only_above_a_threshold(change, worth):
     assert is_significant_change(FULL, attrs.evolve(FULL, **change)) is worth

@@ -49,7 +49,7 @@ def test_a_ping_request_names_its_target(kit):
         wire.decode_message(data[: wire.PING_REQUEST_BYTES] + items.pack_padding(200))
 
 
-def test_a_ping_request_must_be_as_long_as_the_ping_and_ack_that_the_relay_sends(kit):
+def test_indirect_ping_request_is_at_least_as_large_as_the_traffic_that_it_causes(kit):
     data = wire.pack_ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
     headers, frame = 28, 8
     sent = wire.PING_BYTES + frame + headers + wire.ACK_BYTES + frame + headers
@@ -62,7 +62,7 @@ def test_a_ping_request_must_be_as_long_as_the_ping_and_ack_that_the_relay_sends
     ("kind", "expected"),
     [(wire.NACK, Nack), (wire.NOT_ME, NotMeReply), (wire.GOSSIP, GossipMessage), (wire.SYNC, SyncRequest)],
 )
-def test_a_message_of_only_header_and_items_decodes_to_its_type(kit, kind, expected):
+def test_nack_gossip_and_sync_messages_decode_to_their_own_classes(kit, kind, expected):
     found = wire.decode_message(
         wire.pack_message(kind, kit.speaker(1), (items.pack_bucket_hashes(range(64)),), request_id=77)
     )

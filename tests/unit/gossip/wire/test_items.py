@@ -12,36 +12,36 @@ def only_row(data: bytes) -> MemberRow:
     return row
 
 
-def test_a_row_with_accusers_and_section_versions_parses_unchanged(kit):
+def test_suspected_members_status_round_trips_with_its_metadata_versions(kit):
     section_versions = (SectionVersion(1, 4, b"12345678"), SectionVersion(9, 1, b"abcdefgh"))
     row = MemberRow(kit.status(2, Rank.SUSPECT, incarnation=7, accusers=(3, 4)), section_versions)
     assert only_row(items.pack_row(row)) == row
 
 
-def test_an_alive_row_with_one_section_takes_52_bytes(kit):
+def test_alive_members_status_with_one_metadata_version_takes_52_bytes(kit):
     assert len(items.pack_row(kit.row(2, section_versions=(SectionVersion(1, 1, bytes(8)),)))) == 52
 
 
-def test_a_dead_members_row_is_parsed_with_its_age(kit):
+def test_dead_members_status_is_parsed_with_the_time_since_death(kit):
     row = kit.row(2, Rank.DEAD)
     found = item_parser.parse_items(items.pack_row(row, 3600), 0)
     assert found.rows == (row,)
     assert found.ages == ((kit.id(2), 3600),)
 
 
-def test_a_tombstone_may_have_no_address(kit):
+def test_departed_members_status_round_trips_without_an_address(kit):
     row = MemberRow(kit.status(2, Rank.LEFT)._replace(address=None))
     assert only_row(items.pack_row(row)) == row
 
 
-def test_parsing_sorts_the_accusers_and_keeps_them_only_for_a_suspect(kit):
+def test_parser_sorts_and_deduplicates_the_ids_of_the_suspecting_nodes(kit):
     shuffled = kit.status(2, Rank.SUSPECT)._replace(accusers=(b"b" * 8, b"a" * 8, b"b" * 8))
     assert only_row(items.pack_row(MemberRow(shuffled))).status.accusers == (b"a" * 8, b"b" * 8)
     dead = kit.status(2, Rank.DEAD)._replace(accusers=(b"a" * 8,))
     assert only_row(items.pack_row(MemberRow(dead))).status.accusers == ()
 
 
-def test_refused_accusers_are_packed_at_the_end_of_the_row_where_older_nodes_skip_them(kit):
+def test_closed_port_reports_are_packed_last_so_that_older_nodes_can_skip_them(kit):
     section_versions = (SectionVersion(1, 4, b"12345678"),)
     row = MemberRow(kit.status(2, Rank.SUSPECT, accusers=(3, 4, 5), refused=(3, 5)), section_versions)
     packed = items.pack_row(row)
@@ -62,13 +62,13 @@ def test_refused_accusers_are_packed_at_the_end_of_the_row_where_older_nodes_ski
 
 
 @pytest.mark.parametrize(("generation", "incarnation"), [(0, 0), (1 << 63, 0), ((1 << 64) - 1, 0), (1, (1 << 32) - 1)])
-def test_a_generation_or_incarnation_at_the_end_of_its_range_is_refused(kit, generation, incarnation):
+def test_parser_rejects_an_out_of_range_restart_counter_or_incarnation(kit, generation, incarnation):
     status = kit.status(2, generation=generation, incarnation=incarnation)
     with pytest.raises(WireError):
         item_parser.parse_items(items.pack_row(MemberRow(status)), 0)
 
 
-def test_the_status_of_an_acks_receiver_packs_into_16_bytes_and_parses_unchanged(kit):
+def test_suspicion_notice_in_an_ack_round_trips_through_16_bytes(kit):
     status = kit.status(2, Rank.SUSPECT, incarnation=7, accusers=(3,), refused=(3,))
     for seen in (status, status._replace(refused_accusers=()), kit.status(2, Rank.DEAD)):
         packed = items.pack_receiver_status(seen)
@@ -79,7 +79,7 @@ def test_the_status_of_an_acks_receiver_packs_into_16_bytes_and_parses_unchanged
         item_parser.parse_items(items.pack_receiver_status(status._replace(generation=1 << 63)), 0)
 
 
-def test_sections_carry_a_digest_of_their_payload(kit):
+def test_parser_rejects_metadata_whose_payload_does_not_match_its_digest(kit):
     section = Section(1000, 3, items.section_digest(b"payload"), b"payload")
     (found,) = item_parser.parse_items(items.pack_section(kit.id(2), 5, section), 0).sections
     assert (found.node_id, found.kind, found.section) == (kit.id(2), 5, section)
@@ -87,7 +87,7 @@ def test_sections_carry_a_digest_of_their_payload(kit):
         item_parser.parse_items(items.pack_section(kit.id(2), 5, section._replace(payload=b"forged!")), 0)
 
 
-def test_a_section_over_the_limit_is_refused(kit):
+def test_parser_rejects_metadata_larger_than_16_kib(kit):
     payload = bytes(16 * 1024 + 1)
     section = Section(1000, 3, items.section_digest(payload), payload)
     with pytest.raises(WireError, match="at most 16384"):
@@ -95,7 +95,7 @@ def test_a_section_over_the_limit_is_refused(kit):
 
 
 @pytest.mark.parametrize("kind", [0, 16, 200, 255])
-def test_a_section_kind_outside_1_to_15_is_refused(kit, kind):
+def test_parser_rejects_a_metadata_kind_outside_1_to_15(kit, kind):
     section = pack_of_kind(kit, kind)
     row = items.pack_row(kit.row(2, section_versions=(SectionVersion(kind, 1, bytes(8)),)))
     for packed in (section, row):
@@ -108,7 +108,7 @@ def pack_of_kind(kit, kind):
     return items.pack_section(kit.id(2), kind, Section(1000, 3, items.section_digest(b"x"), b"x"))
 
 
-def test_six_different_item_types_are_parsed_from_one_message(kit):
+def test_parser_reads_six_different_entry_types_from_one_message(kit):
     want = WantedSection(kit.id(3), 1000, 2, 5)
     data = b"".join(
         (
@@ -127,7 +127,7 @@ def test_six_different_item_types_are_parsed_from_one_message(kit):
     assert (found.address, found.boot_id, found.cursor) == (("10.0.0.1", 1), b"bootboot", 17)
 
 
-def test_unknown_items_and_longer_bodies_of_a_later_version_are_skipped(kit):
+def test_parser_skips_unknown_entry_types_and_extra_bytes_from_a_newer_release(kit):
     row = items.pack_row(kit.row(2))
     longer = row[:1] + (len(row) - 3 + 4).to_bytes(2, "big") + row[3:] + b"more"
     found = item_parser.parse_items(items.pack_item(200, b"future") + longer, 0)
@@ -136,6 +136,6 @@ def test_unknown_items_and_longer_bodies_of_a_later_version_are_skipped(kit):
 
 
 @pytest.mark.parametrize("cut", [1, 2, 10, 38])
-def test_a_truncated_item_is_refused(kit, cut):
+def test_parser_rejects_a_truncated_member_status(kit, cut):
     with pytest.raises(WireError):
         item_parser.parse_items(items.pack_row(kit.row(2))[:-cut], 0)

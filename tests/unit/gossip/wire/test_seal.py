@@ -100,7 +100,7 @@ def test_nonces_stay_unique_across_salt_renewal_and_counter_wraparound(monkeypat
     assert len({nonce[:8] for nonce in nonces}) == 5
 
 
-def test_streams_have_their_own_replay_window_so_that_a_slow_one_is_accepted():
+def test_slow_tcp_message_is_accepted_after_udp_packets_advanced_the_replay_window():
     one, other = seal(OLD), seal(OLD, seed=2)
     slow = one.wrap_stream(b"table")
     for _ in range(REPLAY_WINDOW + 1):
@@ -247,7 +247,7 @@ def in_new_key(frame):
     return seal(NEW).unwrap(frame) is not None
 
 
-def test_two_nodes_that_know_each_other_to_have_the_new_key_both_use_it():
+def test_two_nodes_switch_to_the_new_key_once_each_knows_that_the_other_has_the_key():
     one, two = changed_over_apart()
     one.holders, two.holders = frozenset([THERE]), frozenset([HERE])
     for _ in range(3):
@@ -259,7 +259,7 @@ def test_two_nodes_that_know_each_other_to_have_the_new_key_both_use_it():
         assert in_new_key(ack)
 
 
-def test_a_late_packet_with_the_old_key_is_answered_with_the_new_key_if_the_sender_has_it():
+def test_node_answers_an_old_key_packet_with_the_new_key_if_the_sender_has_both_keys():
     one, two = changed_over_apart()
     late = two.wrap(b"late", HERE)
     one.holders = frozenset([THERE])
@@ -267,7 +267,7 @@ def test_a_late_packet_with_the_old_key_is_answered_with_the_new_key_if_the_send
     assert in_new_key(one.wrap(b"ack", THERE))
 
 
-def test_a_node_that_is_not_known_to_have_the_new_key_is_answered_in_the_old_key():
+def test_node_answers_with_the_old_key_if_the_sender_may_lack_the_new_key():
     one = Seal(KeyRing.of([NEW, OLD]), "shoal", Random(1))
     one.holders = frozenset([HERE])
     sleeper = seal(OLD, seed=2)

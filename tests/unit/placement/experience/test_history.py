@@ -182,7 +182,7 @@ def test_shifting_a_history_to_another_clock_moves_all_known_timestamps():
 
 
 @pytest.mark.parametrize("apart", [-CLOCK_TOLERANCE_SECONDS + 1, 0.0, CLOCK_TOLERANCE_SECONDS])
-def test_an_overridden_failure_stays_overridden_when_merged_despite_clock_skew(apart):
+def test_merging_keeps_the_override_of_a_failure_despite_clock_skew(apart):
     record = FailureRecord(scope=FailureScope(node="a"), failure_class="exec-crash", expires_at=1000.0)
     lifted = Failures([attrs.evolve(record.lifted(), expires_at=record.lifted().expires_at + apart)])
     for merged in (Failures([record]).merged(lifted), lifted.merged([record])):

@@ -71,7 +71,7 @@ def test_totals_list_the_nodes_that_each_constraint_excludes(cluster, now):
     assert totals["the cordon"] == (1, ("off",))
 
 
-def test_an_explanation_distinguishes_fits_busy_gone_infeasible_and_unknown(cluster, node, now):
+def test_explanation_says_whether_a_matching_node_is_free_busy_dead_missing_or_unknown(cluster, node, now):
     assert explain_find(cluster, GPU, now=now).verdict is Verdict.BUSY
     without = cluster.remove("off")
     assert explain_find(without, GPU, now=now).verdict is Verdict.GONE
@@ -84,9 +84,7 @@ def test_an_explanation_distinguishes_fits_busy_gone_infeasible_and_unknown(clus
     ("floor", "age", "verdict"),
     [(8001, 1, "busy"), (14976, 1, "busy"), (14977, 1, "infeasible"), (8001, 500, "unknown"), (8000, 500, "fits")],
 )
-def test_a_memory_shortage_is_reported_as_busy_infeasible_or_unknown_by_capacity_and_metrics_age(
-    node, now, floor, age, verdict
-):
+def test_explanation_distinguishes_temporary_from_permanent_memory_shortages(node, now, floor, age, verdict):
     view = View.of([node("a", {}, free=8000, age=age)])
     assert explain_placement(view, Task(min_free_ram_mb=floor), now=now).verdict == verdict
 
@@ -249,7 +247,7 @@ def test_an_explanation_warns_first_if_the_chosen_node_is_stale_or_suspect(node,
     assert first(node("a", {})).startswith("fit score")
 
 
-def test_a_stale_node_chosen_by_hash_key_is_not_described_as_having_the_newest_data(node, now):
+def test_explanation_reports_the_data_age_of_a_stale_node_chosen_by_hash_key(node, now):
     view = View.of([node("stale", {}, age=200), node("fresh", {})])
     decisions = (place(view, Task(), now=now, options=Options(key=f"actor-{number}")) for number in range(20))
     texts = {explanation_lines(decision)[0].text for decision in decisions if decision.node.name == "stale"}
@@ -280,7 +278,7 @@ def test_an_explanation_lists_a_dead_node_that_would_satisfy_the_requirement(clu
         ("other", "10.0.0.7:7931", Verdict.GONE),
     ],
 )
-def test_the_previous_id_of_a_running_node_is_not_listed_as_a_gone_node_that_would_fit(node, now, name, addr, verdict):
+def test_explanation_does_not_suggest_a_departed_node_that_now_runs_under_a_new_id(node, now, name, addr, verdict):
     old = attrs.evolve(node("old", {"role": "edge"}, state=NodeState.LEFT), name="pi", addr="10.0.0.7:7931")
     view = View.of([old, attrs.evolve(node("new", {"role": "web"}), name=name, addr=addr)])
     explanations = (

@@ -171,7 +171,7 @@ def test_a_condition_that_mismatches_a_node_or_is_implausible_gets_a_warning(nod
         ("tpu[]", "zone", ["a"]),
     ],
 )
-def test_minor_hints_appear_in_likely_mistake_warnings_but_not_in_value_warnings(node, text, key, values):
+def test_only_the_thorough_requirement_check_reports_minor_hints(node, text, key, values):
     view = view_with(node, key, *values)
     assert warnings_of(view, text) == ()
     assert likely_mistake_warnings(view, parse_requirement(text))
@@ -213,7 +213,7 @@ def test_cached_warnings_are_recomputed_only_after_the_queried_label_changes(nod
     assert value_warnings(view.replace(node("a", {"changing": True})), wanted, Options())
 
 
-def test_one_wrongly_matched_node_among_200_gets_a_warning_despite_the_scan_limit(node):
+def test_requirement_check_finds_one_wrongly_matched_node_among_200(node):
     view = view_with(node, "score", *(f"{at}.5" for at in range(1, 200)), "0.25")
     (warning,) = warnings_of(view, "score>=0.3")
     assert warning in likely_mistake_warnings(view, parse_requirement("score>=0.3"), max_records=0)

@@ -47,7 +47,7 @@ def test_warnings_about_unknown_nodes_come_before_warnings_about_mistyped_keys(v
     assert likely_mistake_warnings(view, TYPO, options) == ("no node is called 'aa' (did you mean 'a'?)", SAID)
 
 
-def test_label_keys_count_as_known_on_dead_nodes_but_not_beyond_the_scan_limit(view, node):
+def test_label_key_is_not_reported_as_a_typo_if_a_dead_node_has_that_label(view, node):
     for state in (NodeState.DEAD, NodeState.LEFT, NodeState.ALIVE):
         assert likely_mistake_warnings(view.replace(node("c", {"zoone": "a"}, state=state)), TYPO) == ()
     assert likely_mistake_warnings(

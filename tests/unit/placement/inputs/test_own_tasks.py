@@ -37,7 +37,7 @@ def test_a_decision_holds_the_same_task_object_that_was_passed(nodes, policy):
     assert decision.situation.task is decision.first_task is task
 
 
-def test_a_situation_keeps_the_task_and_still_warns_that_it_ignores_the_model():
+def test_select_best_node_warns_that_it_ignores_the_model_in_a_tasks_command():
     task = Task(command=LARGE)
     situation = Situation(task, now=0.0)
     assert situation.task is task

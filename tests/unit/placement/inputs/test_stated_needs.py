@@ -86,7 +86,7 @@ def test_a_node_is_excluded_only_if_its_labels_contradict_the_task_description(t
     assert verdict(record(labels), task) == expected
 
 
-def test_needs_in_a_description_ignore_claimed_cores_but_respect_claimed_gpus_and_used_memory():
+def test_needs_in_a_task_description_are_checked_against_total_cores_but_free_gpus_and_memory():
     assert verdict(record({"cpu_count": 8}, usage=Usage(claimed=(("cpus", 8000),))), "needs 8 cores") == "fits"
     assert verdict(record(CARDS, gpus_taken=(1,)), "train on 2 GPUs") == "excluded"
     used = record(CARDS | SMALL, vitals=NodeVitals(ram_available_mb=1000, gpu_vram_free_mb=9000))
@@ -113,7 +113,7 @@ def test_a_client_node_low_on_free_memory_is_kept_if_ollama_might_have_the_model
     assert verdict(node, "llama-server -m llama-70b.gguf") == "excluded"
 
 
-def test_manual_node_facts_and_explicit_policies_ignore_described_needs_with_a_warning():
+def test_placement_warns_when_it_cannot_check_the_needs_in_a_task_description():
     assert verdict(NodeFacts("own"), "train on 8 GPUs") == "unchecked"
     for policy in (Policy.banded, Policy.contract):
         decision = placement.place([record(SMALL)], "train on 8 H100 GPUs", policy=policy)
@@ -241,7 +241,7 @@ def by_need(task):
         ("on an A100, with up to 4 cores", "up to 4 cores", "1 GPU, 4 CPUs"),
     ],
 )
-def test_the_agent_policy_applies_an_ambiguous_need_and_quotes_it_in_a_warning(text, quoted, need):
+def test_placement_quotes_an_ambiguous_resource_need_in_a_warning(text, quoted, need):
     task, (warning,) = by_need(text)
     assert str(task.demand or task.model.name) == need
     assert f" in {quoted!r};" in warning
@@ -259,7 +259,7 @@ def test_the_agent_policy_applies_an_ambiguous_need_and_quotes_it_in_a_warning(t
         task_from_map({"description": "copy invoice-400b.pdf", "model": "llama3:8b"}),
     ],
 )
-def test_the_agent_policy_does_not_warn_about_peak_memory_or_words_without_effect(task):
+def test_placement_gives_no_warning_for_harmless_phrases_in_a_task_description(task):
     assert by_need(task)[1] == []
 
 

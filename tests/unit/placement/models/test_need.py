@@ -44,7 +44,7 @@ def test_disabling_flash_attention_adds_scratch_memory_for_attention_scores():
     )
 
 
-def test_a_mixture_of_experts_model_has_the_kv_cache_of_a_dense_model_of_one_experts_size():
+def test_mixtral_8x7b_has_the_same_kv_cache_estimate_as_mistral_7b():
     assert (
         estimate_model_memory(model_from_name("mixtral:8x7b")).cache_mb
         == estimate_model_memory(model_from_name("mistral:7b")).cache_mb

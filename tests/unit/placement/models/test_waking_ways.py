@@ -41,9 +41,7 @@ def beside(ask, machine):
         ({None: 18, ORDINARY: 6}, False, 18),
     ],
 )
-def test_an_offloading_model_requires_eviction_if_it_would_get_under_three_quarters_of_its_vram(
-    beside, held, starts, gib
-):
+def test_on_demand_model_does_not_start_with_under_three_quarters_of_the_vram_it_could_get(beside, held, starts, gib):
     is_free, way = beside(held, HUGE, speed=Speed.OFFLOAD)
     assert (is_free, way.demand.gpu_memory_mb) == (starts, gib * GIB)
 
@@ -64,7 +62,7 @@ def test_embedding_models_and_jobs_share_a_gpu_even_if_the_context_drops_below_8
     assert way.model.context < 8192
 
 
-def test_an_on_demand_model_waits_for_a_gpu_held_by_a_job_but_not_for_one_held_by_a_permanent_worker(beside):
+def test_on_demand_model_waits_for_a_jobs_gpu_but_not_for_a_permanent_workers_gpu(beside):
     assert beside({None: 21}, OPEN)[1].kind == "one_gpu"
     assert beside({ORDINARY: 21}, OPEN) == (False, None)
     assert beside({ORDINARY: 21}, OPEN, speed=Speed.OFFLOAD)[0]
@@ -76,6 +74,6 @@ def test_vllm_waits_for_a_gpu_held_by_a_permanent_worker_because_it_cannot_offlo
 
 
 @pytest.mark.parametrize(("held", "starts", "milli"), [({EMBEDDER: 1}, False, 1000), ({ORDINARY: 6}, True, 750)])
-def test_an_exclusive_model_demands_all_of_the_gpu_that_permanent_workers_do_not_hold(beside, held, starts, milli):
+def test_exclusive_model_requests_the_whole_gpu_minus_the_share_of_permanent_workers(beside, held, starts, milli):
     is_free, way = beside(held, f"{OPEN} -c 4096", Waking(alone=True))
     assert (is_free, way.demand.gpu_milli) == (starts, milli)

@@ -94,7 +94,7 @@ def test_tool_labels_are_looked_up_by_case_insensitive_command_name(node):
     assert selected_tool(held, Task(required_tools=("Git",))) == "git"
 
 
-def test_running_engines_provide_the_ollama_status_tools_and_keep_alive_rating(node, now):
+def test_node_facts_reflect_the_running_ollama_and_llama_server_engines(node, now):
     models = (ResidentModel(name="m", engine="ollama", expires_at=now + 200),)
     engines = Engines(ollama_running=True, llama_server_running=True, models=models)
     held = facts(node("a", {}, engines=engines))
@@ -105,7 +105,7 @@ def test_running_engines_provide_the_ollama_status_tools_and_keep_alive_rating(n
     assert facts(node("a", {"tool_ollama": True})).ollama.installed
 
 
-def test_operator_labels_set_turboquant_apple_model_and_system_reserve(node):
+def test_node_facts_take_model_support_and_reserved_memory_from_operator_labels(node):
     labels = {
         "turboquant": True,
         "turboquant_verified": True,

@@ -64,7 +64,7 @@ def test_gpus_of_two_vendors_or_two_mig_slices_are_not_granted_in_one_claim(gpus
     assert len(granted(node(*gpus), ONE)) == 1
 
 
-def test_a_gpu_in_unclaimed_use_is_granted_only_by_number_or_as_a_share_of_its_free_memory():
+def test_gpu_used_by_an_unmanaged_process_is_granted_whole_only_if_requested_by_index():
     stock = node((MIDDLE, {"foreign_mb": 10 * GIB}))
     assert granted(stock, ONE) == "not enough GPUs: 1 requested, 0 of 1 free, 1 short (1 in use without a claim)"
     assert granted(stock, Demand(gpu_milli=1000, named_gpus=[0])) == granted(stock, HALF) == (0,)
@@ -117,7 +117,7 @@ def test_an_older_agent_can_be_allocated_only_memory_and_whole_gpus():
     assert all("older version" in granted(old, demand) for demand in (HALF, Demand(cpus_milli=1)))
 
 
-def test_memory_growth_after_a_grant_is_attributed_to_the_claim_but_earlier_use_is_not():
+def test_only_memory_growth_after_a_grant_is_attributed_to_the_claim():
     foreign, seen = 0, []
     for used, claimed in [(10, 0), (10, 30), (40, 30), (45, 30), (8, 30), (38, 30), (38, 0)]:
         seen.append(foreign := unclaimed_use_mb(used, claimed, foreign))
@@ -162,7 +162,7 @@ def test_a_demand_for_a_gpus_displayed_or_advertised_memory_size_fits_the_idle_g
     assert "GPU memory: needs" in granted(stock, typed(gpu_memory=too_much, **gpus))
 
 
-def test_gpu_memory_rounding_tolerance_applies_only_to_a_displayed_size_on_an_idle_gpu():
+def test_gpu_memory_request_of_24g_fits_a_slightly_smaller_gpu_only_while_the_gpu_is_idle():
     group = card(24_576, 450)
     assert granted(node(group), typed(gpu_memory="24GiB")).endswith("450MiB short; for a GPU of that size, write 24G")
     for use in ({"foreign_mb": 2000, "graphics_mb": 2000}, {"claimed_milli": 10, "claimed_mb": 300}):
@@ -173,7 +173,7 @@ def test_gpu_memory_rounding_tolerance_applies_only_to_a_displayed_size_on_an_id
     ]
 
 
-def test_a_demand_for_all_unified_memory_is_granted_what_the_idle_system_leaves_free():
+def test_request_for_all_unified_memory_gets_the_free_memory_of_an_idle_node():
     chip = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=122 * GIB)
     idle, full = (node(chip, memory=Pool(122 * GIB, GIB, 0, used * GIB)) for used in (3, 30))
     assert try_allocate(idle, typed(gpu_memory="122G")).sums == (("memory", 118 * GIB),)

@@ -46,7 +46,7 @@ def test_exclusion_reasons_are_listed_in_a_fixed_order_with_node_status_first(no
     assert reasons(draining, task, now) == ["status", "draining", "constraint", "min_free_ram"]
 
 
-def test_dead_nodes_and_nodes_without_labels_are_excluded_for_their_status(node, now):
+def test_filter_excludes_a_node_that_is_dead_or_has_not_reported_its_labels(node, now):
     assert reasons(node("a", {}, state=NodeState.DEAD), Task(), now) == ["status"]
     assert reasons(node("a"), Task(), now) == ["status"]
     assert reasons(node("a", {}), Task(), now) == []

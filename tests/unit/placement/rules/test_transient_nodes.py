@@ -41,7 +41,7 @@ def decide(now):
 @pytest.mark.parametrize("pick", list(Pick))
 @pytest.mark.parametrize("work", [JOB, WORKER])
 @pytest.mark.parametrize("task", [Task(), CPU, GPU, MODEL])
-def test_every_pick_strategy_prefers_a_permanent_node_to_transient_nodes(decide, machine, task, work, pick):
+def test_every_pick_strategy_prefers_a_permanent_node_to_ephemeral_nodes(decide, machine, task, work, pick):
     programs = [machine(f"program{at}", cpus=64, is_transient=True) for at in range(40)]  # more than a sample holds
     for seed in range(3):
         decision = decide([*programs, machine("server", is_embedded=True)], task, pick=pick, seed=seed, **work)
@@ -64,7 +64,7 @@ def test_an_explanation_pickled_by_an_older_release_loads_with_prefers_lasting_n
     assert pickle.loads(pickle.dumps(old)).prefers_lasting_node is False
 
 
-def test_a_plain_claim_may_be_placed_on_a_transient_node_despite_a_permanent_node(decide, machine, program):
+def test_plain_claim_does_not_prefer_permanent_nodes_to_ephemeral_nodes(decide, machine, program):
     assert decide([program, machine("server")], Task()).node.name == "program"
 
 
@@ -80,7 +80,7 @@ def test_user_constraints_and_weights_override_the_preference_for_permanent_node
         assert decide(nodes, CPU, key=key, **JOB).node == decide(nodes, CPU, key=key).node
 
 
-def test_a_transient_node_is_preferred_to_a_slower_permanent_node(decide, machine, program):
+def test_placement_prefers_an_ephemeral_node_to_a_slower_permanent_node(decide, machine, program):
     assert decide([program, machine("swamped", load=900)], CPU, **JOB).node.name == "program"
     nodes = [program, machine("cpu", devices=())]
     assert decide(nodes, MODEL, **JOB).node.name == "program"
