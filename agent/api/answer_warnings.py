@@ -16,8 +16,8 @@ from ..protocol.frames import Answer
 def with_value_warnings(response: Answer, view: View, requirement: PlacementRequirement) -> Answer:
     """Returns the response with warnings added about likely mistakes in `requirement`, the user's node filter.
 
-    The warnings are added to the field `warnings`, and repeated in the field `value_warnings`. The second field is for
-    client methods that return a plain list. They cannot return warnings, so they log the warnings in that field.
+    The warnings go into two fields. `warnings` has them together with all other warnings. `value_warnings` has only
+    these warnings, for client methods that return a plain list and so must log them instead.
     """
     texts = value_warnings(view, requirement, NO_OPTIONS)
     if not texts:

@@ -70,9 +70,9 @@ class Caller:
     The agent sets this flag when another node could grant the claim instead.
     """
     watch: PendingClaimRequestTracker | None = None
-    """While the agent asks nodes for a claim on this caller's behalf, records which node it is waiting for.
+    """The progress tracker of the agent's search for a node that will grant this caller's claim.
 
-    A watchdog uses this to give up on a slow node. None if no watchdog is monitoring the request.
+    A watchdog reads it to see which node is slow to respond, and aborts the wait. None if there is no watchdog.
     """
 
     @property

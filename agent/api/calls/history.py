@@ -52,16 +52,16 @@ async def observe(request: Request) -> Answer:
 
     A successful run also deletes the node's recorded failures for the task's workload class.
     """
-    return _record_task_run(request, for_caller_only=False)
+    return _add_finished_task_to_run_history(request, for_caller_only=False)
 
 
 @command(*_RUN_ARGUMENTS, level=Level.WRITE)
 async def observe_own(request: Request) -> Answer:
     """Records a run as `observe` does, but only for the later placements of the calling user. Deletes no failures."""
-    return _record_task_run(request, for_caller_only=True)
+    return _add_finished_task_to_run_history(request, for_caller_only=True)
 
 
-def _record_task_run(request: Request, *, for_caller_only: bool) -> Answer:
+def _add_finished_task_to_run_history(request: Request, *, for_caller_only: bool) -> Answer:
     """Records one run of a task, and returns the response to `observe` or `observe_own`.
 
     With `for_caller_only`, the run affects only the calling user's placements, and deletes no recorded failures.

@@ -61,7 +61,8 @@ async def _find_gpus_offered_twice(request: Request) -> dict[str, list[str]]:
     async def collect_gpu_uuids(node: NodeRecord) -> None:
         reply = await request.api.coordinator.node_client.call_node(node.node_id, "gpus", {}, request.caller)
         for gpu in reply["gpus"]:
-            # Compare only NVIDIA UUIDs. Other GPU ids, such as PCI addresses, repeat on many machines.
+            # Only NVIDIA's UUIDs identify a GPU across machines. Skip other GPU ids, such as PCI addresses, which
+            # repeat on many machines.
             if (gpu["id"] or "").startswith(("GPU-", "MIG-")) and gpu["state"] != "reserved":
                 node_names_by_uuid[gpu["id"]].append(node.name)
 

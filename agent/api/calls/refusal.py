@@ -68,9 +68,12 @@ def format_refusal_reason(
 def _describe_nearest_miss(
     decision: Decision, outcome: ReserveOutcome, *, is_node_named: bool
 ) -> tuple[str, ExcludedNode | None]:
-    """Returns the text "NODE: reason" for the node that came closest to granting the request, or "" if there is none.
+    """Describes the node that came closest to granting a refused request.
 
-    If the reason was inferred from gossip, the second result is that node with all its reasons. Otherwise it is None.
+    Returns a pair:
+
+    - The text "NODE: reason", or "" if there is no such node.
+    - That node with all its reasons, if they come from gossip and not from the node's own reply. Otherwise None.
     """
     # Prefer the reason that a node itself gave for refusing, because the gossiped data may be out of date.
     for node, reason in outcome.refusals:
@@ -90,9 +93,9 @@ def _list_rejection_reasons_per_live_node(decision: Decision) -> list[list[Reaso
 
 
 def _describe_incomplete_search(decision: Decision, outcome: ReserveOutcome, demand_text: str) -> str:
-    """Returns the summary for a refusal after which some node may still have free capacity, or "" in other cases.
+    """Returns the message for a refused request if "no node has the resources" might be untrue, or else "".
 
-    The usual summary, that no node has the resources, could be false in these cases:
+    Some node may have free resources after all in these cases:
 
     - The search gave up before it had asked every node.
     - A node was rejected only because it has its maximum number of claims.
@@ -136,11 +139,11 @@ def _summarise_why_no_node_fits(
 
 
 def add_free_capacity_per_label_value(nodes_by_label: Answer, decision: Decision, shape: GroupShape) -> Answer:
-    """Adds to an explanation how many of the requested claims would fit in each rack, zone or similar set of nodes.
+    """Adds to the explanation of a refused gang request how many of its claims would fit in each rack or zone.
 
-    A request can demand that all its claims be on nodes with the same value of a label, such as `rack` (`shape.same`).
-    `nodes_by_label` counts only the nodes in each rack. That can mislead, because one large node may hold more claims
-    than several small nodes. So each rack also gets the field `copies`, the number of claims that fit there now.
+    A user may ask for 8 claims that are all in the same rack (`shape.same`). `nodes_by_label` counts only the nodes in
+    each rack, which can mislead: one large node may hold more claims than several small nodes. So each rack also gets
+    the field `copies`, the number of claims that fit there now.
     """
     if shape.copies == 1 or not shape.same:
         return nodes_by_label
