@@ -43,9 +43,10 @@ _CLAIM_CALLS = (*_HANDOVER_CALLS, "claim_held")
 class ClaimOption:
     """The declaration of one optional argument of a claim request, such as `ttl_s`.
 
-    `since` is the first release of shoal whose agents accept the argument. `calls` names the API calls that take the
-    argument. If `calls` includes "claim", the class `ClaimRequest` has a field of the same name. "ticket" is the call
-    that enters a request in a node's wait queue.
+    `since` is the first release of shoal whose agents accept the argument.
+
+    `calls` names the API calls that take the argument. Among them, "ticket" is the call that puts a request in a node's
+    wait queue. Each argument of the call "claim" is also a field of the class `ClaimRequest`.
     """
 
     def __init__(  # noqa: PLR0913 - a row of the table
@@ -70,9 +71,10 @@ class ClaimOption:
         self.is_internal: bool = is_internal
         """True if only shoal's own processes send this argument. The API reference omits such arguments."""
         self.divides_waiters: bool = divides_waiters
-        """True if this argument can affect whether a node grants the claim.
+        """Whether this argument can affect a node's decision to grant the claim.
 
-        Identical requests normally wait as one group. Requests that differ in this argument are put in separate groups.
+        Identical claim requests normally share one entry in a node's wait queue. Two requests with different values of
+        this argument get separate entries.
         """
 
 
@@ -99,13 +101,13 @@ TERMS = (
     ClaimOption("time_s", _POSITIVE_SECONDS, None, since="0.3.0"),
     ClaimOption("grace_s", _validate_duration_seconds, None, since="0.3.0"),
     ClaimOption("graceful", flag, default=False, since="0.8.0"),
-    # Claims that are granted together (gang scheduling) share this group id. It is sent explicitly because similar
-    # claim ids prove nothing: llama-3.0 and llama-3.1 may be unrelated claims.
+    # The option `group` is the id that all claims of one gang request share. The id cannot be derived from the claim
+    # ids, because claims named llama-3.0 and llama-3.1 may be unrelated.
     ClaimOption("group", text(ID_BYTES), "", since="0.8.0", calls=("claim",), is_internal=True),
     ClaimOption("job", _JOB, "", since="0.3.0", calls=(*_CLAIM_CALLS, "ticket")),
     ClaimOption("adopt_s", _POSITIVE_SECONDS, None, since="0.3.0", calls=_HANDOVER_CALLS, is_internal=True),
     ClaimOption("attached", flag, default=False, since="0.3.0", calls=_HANDOVER_CALLS),
-    # The number of tasks that the caller is waiting to run, including the task for which this request is made.
+    # The option `tasks` is the number of tasks that the client is waiting to run, including the task of this request.
     ClaimOption("tasks", integer(1, _MAX_TASKS), 1, since="0.3.0", calls=("reserve_held",), is_internal=True),
     ClaimOption("extendable", flag, default=False, since="0.4.0", calls=_HANDOVER_CALLS, is_internal=True),
     ClaimOption("features", _FEATURES, (), since="0.4.0", calls=_RESERVE_CALLS, is_internal=True),
@@ -118,8 +120,8 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,  # A node may reserve capacity for the workers of one particular service.
     ),
-    # The node stops the worker that runs under this claim after this many seconds without a request. Such a worker is
-    # called on-demand.
+    # The option `idle_limit_s` is the idle timeout of a scale-to-zero worker. The node stops the worker after this many
+    # seconds without a request.
     ClaimOption(
         "idle_limit_s",
         _POSITIVE_SECONDS,
@@ -129,19 +131,19 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,
     ),
-    # Some models run much worse if they share a GPU. If two on-demand workers both have this flag, one may then evict
-    # the other, so that they use the GPU in turns (see `placement/models/waking`).
+    # The flag `takes_turns` is for models that run much worse if they share a GPU. If two scale-to-zero workers both
+    # have the flag, one may evict the other, so that they alternate on the GPU (see `placement/models/waking`).
     ClaimOption("takes_turns", flag, default=False, since="0.9.0", calls=_HANDOVER_CALLS, is_internal=True),
-    # Asks for a GPU that is not shared with another worker that starts on demand. This flag is set after a model has
+    # The flag `alone` requests a GPU that no other scale-to-zero worker uses. It is set after the worker's model has
     # needed more memory than was estimated.
     ClaimOption("alone", flag, default=False, since="0.9.0", calls=_RESERVE_CALLS, is_internal=True),
 )
 
 
 def select_claim_options_for_call(call: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns those of the arguments that are claim options accepted by the API call `call`.
+    """Returns the entries of `arguments` that the API call `call` accepts as claim options, such as `ttl_s`.
 
-    An option is omitted if its value is both empty and the default, such as an empty `note`.
+    An option whose default is empty, such as `note=""`, is left out if it has that default.
     """
     options = [(term, arguments[term.name]) for term in TERMS if call in term.calls and term.name in arguments]
     return {term.name: value for term, value in options if value or value != term.default}

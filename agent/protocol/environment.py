@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 _THREADS_VARIABLE = "OMP_NUM_THREADS"
-# When shoal sets OMP_NUM_THREADS for a job, it copies the value to this variable. If that job starts another job, equal
-# values show that shoal, and not the user, chose the number of threads.
+# The environment variable in which shoal keeps a copy of the OMP_NUM_THREADS value that it set for a job. If that job
+# starts another job, shoal compares the two variables. Equal values mean that the user did not set OMP_NUM_THREADS, so
+# shoal may replace it.
 _CLAIMED_THREADS_VARIABLE = "SHOAL_THREADS"
 # Apptainer passes a variable with this prefix into its container, also with --cleanenv or --containall.
 _APPTAINER_PREFIX = "APPTAINERENV_"
@@ -56,7 +57,8 @@ def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
     # Drop OMP_NUM_THREADS if it is empty or was set by an enclosing claim. Keep a value that the user chose.
     if kept.get(_THREADS_VARIABLE) in ("", inherited.get(_CLAIMED_THREADS_VARIABLE)):
         kept.pop(_THREADS_VARIABLE, None)
-    # If this process runs in a job whose claim hides all Vulkan GPUs, drop the OLLAMA_VULKAN that came with that claim.
+    # An empty GGML_VK_VISIBLE_DEVICES means that the parent job's claim hid all Vulkan GPUs. That claim also set
+    # OLLAMA_VULKAN, so remove that variable too.
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":
         kept.pop("OLLAMA_VULKAN", None)
         kept.pop(f"{_APPTAINER_PREFIX}OLLAMA_VULKAN", None)
@@ -75,18 +77,18 @@ def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[st
     elif _THREADS_VARIABLE in assigned:
         assigned[_CLAIMED_THREADS_VARIABLE] = assigned[_THREADS_VARIABLE]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
-    assigned |= _select_cuda_gpus_by_number(claim)
+    assigned |= _build_cuda_visible_devices_variables(claim)
     return assigned | {_APPTAINER_PREFIX + name: value for name, value in assigned.items() if name in _GPU_VARIABLES}
 
 
-def _select_cuda_gpus_by_number(claim: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the variables that select the claim's NVIDIA GPUs by number, or {} if the claim lists no numbers.
+def _build_cuda_visible_devices_variables(claim: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the environment variables that select the claim's NVIDIA GPUs by index, as in CUDA_VISIBLE_DEVICES=0,1.
 
-    Numbers are preferred to UUIDs, because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The node that granted
-    the claim sends the numbers only if it is sure of them.
+    Indices are preferred to UUIDs, because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. Returns {} if the claim
+    has no indices, which happens if the granting node was not sure of them.
 
-    The numbers are correct only together with CUDA_DEVICE_ORDER. A client of shoal 0.2.0 would not set that variable,
-    so the numbers travel in their own field, and not with the claim's other variables.
+    The indices are correct only with CUDA_DEVICE_ORDER=PCI_BUS_ID, which clients of shoal 0.2.0 do not set. So the
+    indices are sent in a separate field of the claim, which those clients ignore.
     """
     numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
     return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if numbers else {}

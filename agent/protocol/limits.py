@@ -3,12 +3,11 @@
 # The longest timeout of a request, in seconds. A longer timeout is reduced to this value, because the protocol cannot
 # express infinity.
 LONGEST_SECONDS = 24 * 3600
-# The maximum number of entries that one node can advertise. An entry is a worker, a process that supervises workers, or
-# a system such as Ray.
+# The maximum number of service discovery entries that one node can publish. Each worker, each process that supervises
+# workers, and each framework such as Ray takes one entry.
 MAX_RUNTIMES = 64
-# The maximum number of entries (workers, their supervisors, or systems such as Ray) that one ordinary user can
-# advertise on a node.
+# The per-user quota of service discovery entries, such as workers, on one node. It applies to ordinary users.
 USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
-# The maximum number of commands and streams in progress on one connection. Each of them occupies an async task in the
-# agent. Queries are answered without such a task, so they do not count.
+# The maximum number of long-running API calls (commands and streams) in flight on one connection. Each of them occupies
+# an async task in the agent. Read-only queries need no task, so they do not count.
 IN_FLIGHT = 64

@@ -1,9 +1,12 @@
-"""The labels by which proxies, supervisors and nodes share the state of an on-demand service.
+"""Defines the labels with which proxies, supervisors and nodes coordinate an on-demand (scale-to-zero) service.
 
-An on-demand service (`supervise --idle`) has a worker only while it is used. A proxy publishes a *note*, which is a
-gossiped report, while it has requests for the service. A request is *held* while the proxy makes it wait for a worker.
-The supervisor starts the worker if a note reports a held request, and publishes the service's `Phase`. The worker's
-node treats any note as a sign that the worker is in use.
+Such a service (`shoal supervise --idle`) has a worker only while it is in use:
+
+1. A request reaches a proxy while the service has no worker. The proxy *holds* the request, and gossips a report (a
+   *note*) that says so.
+2. The service's supervisor process sees the note and starts a worker. It publishes its progress as a `Phase`.
+3. The proxy keeps a note published for as long as it has requests. The worker's node takes any note as a sign that the
+   worker is in use.
 """
 
 from __future__ import annotations
@@ -15,50 +18,54 @@ from typing import NamedTuple, Protocol
 from .acting import ListedSupervisor, choose_active_supervisor
 from .worker_labels import COUNT, FAILURE, IDLE, get_int_label, get_text_label
 
-# Labels in which the supervisor of an on-demand service publishes the service's `Phase`, and a text with details.
+# Label keys with which a scale-to-zero service's supervisor process publishes the service's phase, such as "asleep",
+# and a message with details.
 PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
-# This label says that a service which starts on demand cannot load its worker. It is set when a worker fails to load,
-# and cleared when a later worker loads. It is also set while no node is suitable for the worker.
+# Label key for a flag that says that a scale-to-zero service cannot start its worker. The service's supervisor process
+# sets the flag from a failed load until a later worker has loaded. It also sets the flag while no node is suitable.
 LOAD_FAILED = "shoal.load_failed"
 
-# While a worker with this label drains, proxies close its idle WebSockets and event streams. Workers that start on
-# demand get the label by default; the option `--drain-time` turns it off.
+# Label key for a flag that lets proxies close a worker's idle WebSockets and event streams during connection draining.
+# Workers of scale-to-zero services have the flag, unless the user passes `--drain-time`.
 CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 
-# A worker has this label if it must not share its GPU with another worker that starts on demand. Publishing the
-# restriction lets a standby for the service's supervisor process learn of it.
+# Label key for a flag on a scale-to-zero worker that must not share its GPU with another such worker. The service's
+# supervisor process sets the flag, so that its standbys know of the restriction too.
 ALONE = "shoal.alone"
 
-# When a node stops a worker because other work needs its resources, the reason that it reports begins with this text.
+# The prefix of the stop reason that a node reports when it preempts a worker, as in "was evicted for job 17 of alice".
 EVICTED = "was evicted"
 
-# Labels in a proxy's report of demand for a service: the user who owns the service, and whether a request is waiting
-# for a worker.
+# Label keys that a proxy sets when it reports traffic for a scale-to-zero service. The first holds the name of the
+# service's owner. The second is True if a request is queued until a worker is ready.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"
-# The OS-level name of the proxy's thread that reports incoming requests to the agent. `shoal doctor` recognises a proxy
-# of an older release by the lack of this thread.
+# The OS-level name of the proxy's thread that reports traffic to the agent. Proxies of older releases have no such
+# thread, so `shoal doctor` looks for this name to detect an outdated proxy.
 NOTES_THREAD = b"shoal-notes"
 
 
 class Phase(enum.StrEnum):
-    """The lifecycle phase of an on-demand service, as reported by its active supervisor."""
+    """The lifecycle phase of a scale-to-zero service, which runs a worker only while it has requests."""
 
     ASLEEP = "asleep"
-    """The service has no worker. The supervisor starts a worker when a proxy reports a waiting request."""
+    """The service is scaled to zero. A worker will be started when a request arrives at a proxy."""
     WAKING = "waking"
-    """The service's worker is starting or loading, or is waiting only for other on-demand workers to stop."""
+    """A cold start is under way: the worker is loading, or will start once other scale-to-zero workers have stopped."""
     BLOCKED = "blocked"
     """The service's worker cannot start until something happens that may take hours, such as the end of a job."""
     FAILED = "failed"
-    """The last worker failed to load, and the supervisor starts no new worker until its backoff has elapsed."""
+    """The service's last worker failed to load. The next start is delayed by a backoff."""
     AWAKE = "awake"
-    """The service's worker has finished loading."""
+    """The cold start is over: the service's worker has finished loading."""
 
 
 class OnDemandServiceState(NamedTuple):
-    """The phase of an on-demand service, with a `text` on what it waits for, or why it failed or last stopped."""
+    """The phase of a scale-to-zero service, such as "asleep", and a message for users.
+
+    `text` says what the service is waiting for, or why its worker failed or stopped.
+    """
 
     phase: Phase
     text: str = ""
@@ -74,9 +81,10 @@ class _HasLabels(Protocol):
 
 
 def read_on_demand_state(supervisors: Sequence[ListedSupervisor]) -> OnDemandServiceState | None:
-    """Returns the state of an on-demand service, given the supervisors of that one service.
+    """Returns the phase of a scale-to-zero service, such as asleep or waking, with a message for users.
 
-    Returns None if the service has no supervisor or does not run on demand.
+    `supervisors` are the processes that manage the service, and the result comes from their leader's labels. Returns
+    None if there is no supervisor, or if the service does not scale to zero.
     """
     active = choose_active_supervisor(supervisors)
     if active is None or IDLE not in active.labels:
@@ -91,10 +99,12 @@ def read_on_demand_state(supervisors: Sequence[ListedSupervisor]) -> OnDemandSer
 
 
 def desired_worker_count(supervisor: _HasLabels, default: int = 0) -> int:
-    """Returns the number of workers that a service's supervisor process was configured to run.
+    """Returns the replica count that a service's supervisor process was configured with.
 
-    This is normally the supervisor's label `count`. For a service that starts on demand, the result is always 1. Such a
-    service publishes a count of 0 while it sleeps, so that older releases do not think that a worker is missing.
+    This is normally the supervisor's label `count`.
+
+    A scale-to-zero service always gives 1, although its label is 0 while it has no worker. The label is 0 then so that
+    older releases of shoal do not think that a worker is missing.
     """
     if IDLE in supervisor.labels:
         return 1
@@ -102,24 +112,26 @@ def desired_worker_count(supervisor: _HasLabels, default: int = 0) -> int:
 
 
 def build_demand_report_labels(user: str, *, is_held: bool) -> dict[str, str | bool]:
-    """Returns the labels with which a proxy reports that it has requests for a service of `user`.
+    """Returns the labels with which a proxy reports traffic for a scale-to-zero service that `user` owns.
 
-    `is_held` is True if at least one of the requests is waiting for a worker.
+    `is_held` is True if the proxy has queued a request until a worker is ready.
     """
     return {_FOR_USER: user, _IS_HELD: is_held}
 
 
 def has_reported_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
-    """Returns True if a proxy reports a waiting or running request for the service of `user`.
+    """Returns True if any proxy reports a queued or in-flight request for a scale-to-zero service.
 
-    `proxy_reports` must contain only reports about one service name.
+    Two users can have services of the same name. The caller filters `proxy_reports` by service name, and this function
+    filters them by the owner, `user`.
     """
     return any(report.labels.get(_FOR_USER) == user for report in proxy_reports)
 
 
 def has_waiting_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
-    """Returns True if a proxy reports a request that is waiting for a worker of the service of `user`.
+    """Returns True if any proxy has queued a request until a scale-to-zero service has a ready worker.
 
-    `proxy_reports` must contain only reports about one service name.
+    Two users can have services of the same name. The caller filters `proxy_reports` by service name, and this function
+    filters them by the owner, `user`.
     """
     return has_reported_requests((report for report in proxy_reports if report.labels.get(_IS_HELD) is True), user)

@@ -1,8 +1,10 @@
-"""Summarises the health of a service, which consists of the workers and supervisors with one user and name.
+"""Computes `ServiceStatus`, the health summary of a service.
 
-`shoal workers`, `shoal top`, `shoal doctor`, the status page and the metrics all show the same `ServiceStatus`, so they
-agree. The status is computed from the labels in `worker_labels`, and from the reports (*notes*) that proxies publish
-about workers.
+A *service* is the set of workers (replicas) that have the same name and user. Its *supervisors* are the processes that
+keep those workers running.
+
+The summary is computed from the gossiped labels of the workers and supervisors, and from proxies' reports of bad
+workers. `shoal workers`, `shoal top`, `shoal doctor`, the status page and the metrics all use it, so they agree.
 """
 
 from __future__ import annotations
@@ -52,9 +54,10 @@ SERVICE_STATES = "down", "short", "unsupervised", "updating", "starting", "ok", 
 
 
 class AvoidedWorker(NamedTuple):
-    """A worker that is ready, but that the proxy on the node `proxy` uses only as a last resort.
+    """A worker that passes its health check, but that a proxy has ejected and uses only as a last resort.
 
-    `why` is the reason, worded as a phrase that follows the word "it".
+    `node` and `handle` are the worker's node and address. `proxy` is the name of the proxy's node. `why` is the reason,
+    which `__str__` prints after the word "it".
     """
 
     node: str
@@ -67,10 +70,10 @@ class AvoidedWorker(NamedTuple):
 
 
 class ServiceStatus(NamedTuple):
-    """A summary of the health of one service.
+    """A summary of the health of one service, as `shoal workers` shows it.
 
-    `ready`, `draining`, `suspect` and `starting` are the numbers of its workers in each state. Draining workers still
-    serve requests.
+    `ready`, `draining`, `suspect` and `starting` count the service's workers by state. A draining worker still serves
+    requests. A suspect worker is on a node that does not respond.
     """
 
     name: str
@@ -80,15 +83,16 @@ class ServiceStatus(NamedTuple):
     suspect: int = 0
     starting: int = 0
     wanted: int | None = None
-    """The desired number of workers. If the service's supervisors were all lost, the number that they last published.
-    """
+    """The desired number of workers (the replica count). If all supervisors are unreachable, the last known value."""
     supervisor: str | None = None
-    """The name of the node on which the service's active supervisor runs."""
+    """The name of the node that runs the service's active supervisor, the process that keeps the workers running."""
     is_supervised: bool = False
-    """True if a supervisor process restarts the service's workers, or once did. False if they were started otherwise.
-    """
+    """Whether the service has, or once had, a supervisor process that restarts its workers."""
     lost_on: Sequence[str] = ()
-    """If every node that supervised this service is suspect, dead or has left, the names of those nodes; else empty."""
+    """The names of the unreachable or departed nodes that ran the service's supervisor processes.
+
+    The list is empty while any supervisor is reachable.
+    """
     revision: int = 0
     outdated: int | None = None
     """The number of workers that a rolling update has yet to replace, or None if no update is in progress."""
@@ -96,34 +100,48 @@ class ServiceStatus(NamedTuple):
     """The revision number of the latest rolling update if that update was rolled back; otherwise None."""
     failure: str | None = None
     failed_at: int | None = None
-    """The time of the last failure in Unix seconds, by the supervisor's clock."""
+    """The Unix time of the service's latest worker failure, by the clock of the node that supervises the service."""
     avoided: Sequence[AvoidedWorker] = ()
     old_standbys: Sequence[str] = ()
-    """The nodes whose standby supervisor would start an outdated command if it took over. `level` ignores them."""
-    on_cpu: str | None = None
-    """A message that says on which nodes the model runs on the CPU for lack of a GPU. It does not affect `level`."""
-    on_one_node: str | None = None
-    """A message that too many workers share a node or a rack, with advice. It does not affect `level`."""
-    phase: str | None = None
-    """The `Phase` of an on-demand service, such as "asleep". None for other services, or without a supervisor."""
-    phase_text: str | None = None
-    """A message that says what an on-demand service is waiting for, or why its worker stopped."""
-    load_fails: bool = False
-    """True if a service that starts on demand failed to load its last worker, or its new worker seems misconfigured."""
-    unhealthy: str | None = None
-    """A message that names the actors (stateful workers) that fail their health check.
+    """The nodes whose standby supervisor has missed a rolling update, and would start the old command after a failover.
 
-    Users see this message in place of the service's last failure.
+    This field does not raise the service's severity (`level`).
+    """
+    on_cpu: str | None = None
+    """A notice for users that workers fell back to the CPU, such as "the model runs on the CPU of node1: ...".
+
+    The notice does not raise the service's severity (`level`).
+    """
+    on_one_node: str | None = None
+    """A notice for users that too many workers share a node or a rack, such as "all workers are on node1, ...".
+
+    The notice does not raise the service's severity (`level`).
+    """
+    phase: str | None = None
+    """The phase of a scale-to-zero service, such as "asleep". None for other services, or if no supervisor is running.
+    """
+    phase_text: str | None = None
+    """A notice for users that says what a scale-to-zero service is waiting for, or why its worker stopped."""
+    load_fails: bool = False
+    """Whether a scale-to-zero service has trouble starting: its last worker failed, or its new one seems misconfigured.
+    """
+    unhealthy: str | None = None
+    """A notice for users that names the stateful workers (actors) that fail their health check.
+
+    If this notice is set, it is shown instead of the `failure` field.
     """
     slow: str | None = None
-    """A message about workers that start slowly, could have a faster GPU, or make their clients time out.
+    """A notice for users about slow workers: they start slowly, run on a slow GPU, or make clients time out.
 
-    It does not affect `level`.
+    The notice does not raise the service's severity (`level`).
     """
 
     @property
     def is_asleep_or_waking(self) -> bool:
-        """True if this is an on-demand service that has no serving worker only because it is asleep or waking up."""
+        """Whether the service has no serving worker because it is scaled to zero, or is in a cold start.
+
+        Such a service is not down.
+        """
         return self.phase in (Phase.ASLEEP, Phase.WAKING) and not self.ready + self.draining
 
     @property
@@ -146,7 +164,7 @@ class ServiceStatus(NamedTuple):
 
     @property
     def level(self) -> Literal["ok", "warning", "problem"]:
-        """The severity of the service's state, on the scale that `shoal doctor` uses."""
+        """The severity of the service's state: "ok", "warning" or "problem", as in `shoal doctor`."""
         if self.state == "down":
             return "problem" if self.is_supervised else "warning"
         if self.is_asleep_or_waking:
@@ -157,7 +175,10 @@ class ServiceStatus(NamedTuple):
 
     @property
     def text(self) -> str:
-        """A summary for users, such as `1 of 2 ready, 1 starting; no supervisor`. It omits the last failure."""
+        """A one-line summary for users, such as "1 of 2 ready, 1 starting; no supervisor".
+
+        It omits the `failure` field.
+        """
         if self.is_asleep_or_waking:
             counts = ["asleep until its next request" if self.state == "asleep" else "waking"]
         elif self.wanted is None:
@@ -172,7 +193,10 @@ class ServiceStatus(NamedTuple):
 
     @property
     def notes(self) -> list[str]:
-        """Messages for users about anything unusual in the service's supervisors, rolling update or workers."""
+        """The remarks that follow the worker counts in the service's status line. Usually empty for a healthy service.
+
+        Examples are "no supervisor" and "update to revision 3: 2 workers to replace".
+        """
         parts = [self.phase_text] if self.phase_text else []
         if self.lost_on:
             parts.append(f"no supervisor (lost with {join_truncated(self.lost_on[:3], len(self.lost_on))})")
@@ -197,7 +221,7 @@ class ServiceStatus(NamedTuple):
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> ServiceStatus:
-        """Builds a status from one item of the `services` response.
+        """Builds a `ServiceStatus` from one item in the agent's response to the API call `services`.
 
         Fields that an older agent omits get their defaults.
         """
@@ -209,19 +233,21 @@ class ServiceStatus(NamedTuple):
 def service_statuses(
     workers: Iterable[Worker], supervisors: Iterable[Worker], proxy_notes: Iterable[Worker] = ()
 ) -> list[ServiceStatus]:
-    """Groups workers and supervisors by service name and user, and returns each service's status, worst first.
+    """Returns the health summary of each service, worst first.
 
-    `supervisors` should include the supervisors on dead nodes, marked as suspect. Otherwise a service that ran on a
-    single node would vanish from the result just when it is down. `proxy_notes` are the reports that proxies publish
-    about workers.
+    Workers with the same name and user form a service. `supervisors` are the processes that keep those workers running.
+    `proxy_notes` are the reports that proxies publish about bad workers.
+
+    The caller should include the supervisors on dead nodes, with the state "suspect". Otherwise a single-node service
+    would vanish from the result as soon as its node is down.
     """
     by_service: defaultdict[tuple[str, str | None], tuple[list[Worker], list[Worker]]] = defaultdict(lambda: ([], []))
     for worker in workers:
         service_workers, _ = by_service[worker.name, worker.user]
         service_workers.append(worker)
     for supervisor in supervisors:
-        # Skip a supervisor that wants no workers. Such an entry exists only for a moment, while a user runs
-        # `shoal supervise` with `--count 0` or `--update`.
+        # Skip a supervisor process whose desired worker count is 0. It is a short-lived `shoal supervise` command with
+        # `--count 0` or `--update`, and does not keep the service running.
         if desired_worker_count(supervisor) > 0:
             _, service_supervisors = by_service[supervisor.name, supervisor.user]
             service_supervisors.append(supervisor)
@@ -238,14 +264,18 @@ def _worst_first_sort_key(status: ServiceStatus) -> tuple[int, bool, str, str]:
 
 
 def _match_reports_to_ready_workers(
-    workers: Sequence[Worker], proxy_reports: Sequence[Worker], label: str
+    workers: Sequence[Worker], proxy_reports: Sequence[Worker], worker_id_label_key: str
 ) -> Iterator[tuple[Worker, Worker]]:
-    """Yields (worker, report) for each report from a proxy whose label `label` names one of the ready workers."""
+    """Pairs the proxies' reports of bad workers with the workers that they are about, and yields (worker, report).
+
+    A report names its worker as NODE_ID/INSTANCE, under the label key `worker_id_label_key`. Reports about workers that
+    are not ready are skipped.
+    """
     if not proxy_reports:
         return
     ready = {(each.name, f"{each.node_id}/{each.instance}"): each for each in workers if each.state == "ready"}
     for report in proxy_reports:
-        if worker := ready.get((report.name, get_text_label(report.labels, label))):
+        if worker := ready.get((report.name, get_text_label(report.labels, worker_id_label_key))):
             yield worker, report
 
 
@@ -259,8 +289,11 @@ def _find_workers_avoided_by_proxies(
     return tuple(sorted(avoided))
 
 
-def _describe_unresponsive_workers(workers: Sequence[Worker], proxy_reports: Sequence[Worker]) -> str | None:
-    """Returns a message naming the workers whose clients give up before any output, or None if proxies report none."""
+def _describe_hanging_workers(workers: Sequence[Worker], proxy_reports: Sequence[Worker]) -> str | None:
+    """Returns a warning that names the workers that seem to hang, or None if there are none.
+
+    A proxy reports a worker as hanging if clients keep timing out before the worker sends any output.
+    """
     reported = _match_reports_to_ready_workers(workers, proxy_reports, SILENT_WORKER)
     silent = sorted({f"{worker.handle} on {worker.node}" for worker, _ in reported})
     if not silent:
@@ -278,7 +311,14 @@ def _build_service_status(
     supervisors: Sequence[Worker],
     proxy_reports: Sequence[Worker],
 ) -> ServiceStatus:
-    """Builds the status of one service from its workers, its supervisors and the reports of proxies."""
+    """Builds the health summary of one service, for `shoal workers` and the metrics.
+
+    `supervisors` are the processes that keep the service's workers running. How much the summary says depends on them:
+
+    - Without any supervisor, it describes only the workers.
+    - If all supervisors are unreachable, it adds their last known desired count, version and failure.
+    - With a reachable supervisor, it also adds the progress of a rolling update and the scale-to-zero phase.
+    """
     counts = Counter(worker.state for worker in workers)
     live_supervisors = [supervisor for supervisor in supervisors if supervisor.state != "suspect"]
     status = ServiceStatus(
@@ -291,15 +331,15 @@ def _build_service_status(
         on_cpu=_describe_cpu_fallback(workers, live_supervisors),
         unhealthy=_describe_unhealthy_actors(workers),
         avoided=_find_workers_avoided_by_proxies(workers, proxy_reports),
-        slow=_describe_unresponsive_workers(workers, proxy_reports),
+        slow=_describe_hanging_workers(workers, proxy_reports),
     )
 
-    # If the nodes of all supervisors are suspect or gone, use the labels that those supervisors last published.
+    # Find the leader among the service's supervisor processes. If all are unreachable, use their last known state.
     active = choose_active_supervisor(live_supervisors or supervisors)
     if active is None:
         was_supervised = any(REVISION in worker.labels for worker in workers)
-        # Normally a supervisor process reports a failure if a worker takes too long to start. This service has no
-        # supervisor, so report the slow start itself as the failure.
+        # A worker that is stuck in startup is normally reported as a failure by the service's supervisor process. This
+        # service has no supervisor, so use the worker's own diagnosis as the failure message.
         return status._replace(
             is_supervised=was_supervised,
             failure=describe_why_not_ready(workers) or describe_slow_start(workers) or None,
@@ -323,10 +363,13 @@ def _build_service_status(
 def _add_rolling_update_and_on_demand_status(
     status: ServiceStatus, active_supervisor: Worker, live_supervisors: Sequence[Worker], workers: Sequence[Worker]
 ) -> ServiceStatus:
-    """Returns a copy of `status` with the fields that only a running supervisor can provide.
+    """Returns a copy of a service's `status`, with the details that only a running supervisor process can provide.
 
-    These are the phase of an on-demand service, the progress of a rolling update, and any warning that the workers are
-    spread unevenly over the nodes.
+    The details are:
+
+    - the phase of a scale-to-zero service, such as "asleep";
+    - the progress or rollback of a rolling update, and the standby supervisors that missed the update;
+    - a warning if the workers are spread unevenly.
     """
     labels = active_supervisor.labels
     on_demand_state = read_on_demand_state(live_supervisors)
@@ -342,8 +385,8 @@ def _add_rolling_update_and_on_demand_status(
     rolled_back_revision = max(rolled_back, default=None)
     is_updating = rolled_back_revision is None and OUTDATED in labels
 
-    # After a rolling update, a standby supervisor may still have the old command. Warn about that only once the update
-    # has proven stable, because until then the service may be rolled back to the old command.
+    # Warn about standby supervisors that have missed the latest rolling update. Do not warn during the update's canary
+    # phase (`TRIAL`), because the service may still be rolled back to their command.
     if status.revision and TRIAL not in labels:
         active_revision = status.revision, get_text_label(labels, DIGEST)
         status = status._replace(old_standbys=find_outdated_standby_nodes(live_supervisors, active_revision))
@@ -358,8 +401,9 @@ def _add_rolling_update_and_on_demand_status(
 def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
     """Returns a warning if too many of a service's workers share one node or rack, or else None.
 
-    The service's supervisor process detects the problem, and reports it in `supervisor_labels`. For a rack, it supplies
-    the whole message. For a node, it names the overfull node and a node with free capacity.
+    The service's supervisor process detects the imbalance, and reports it in `supervisor_labels`. For a rack, a label
+    holds the finished warning. For a node, the labels name the crowded node and a node with free capacity, and this
+    function words the warning.
     """
     if supervisor_message := get_text_label(supervisor_labels, LOST_SPREAD):
         return supervisor_message
@@ -380,8 +424,8 @@ def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mappin
 
 def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:
     """Returns a message that names the actors (stateful workers) that fail their health check, or None if none does."""
-    # Select the unhealthy actors. A server that runs as a job can be unhealthy too, but its log says more than this
-    # message could. Such a server has the label `EDITION`, so use that label to leave it out.
+    # Workers that are servers can fail their health checks too. Leave them out, because their logs say more than this
+    # message could. An unhealthy server can be told from an actor by its label `EDITION`.
     actors = [
         worker
         for worker in workers
@@ -400,13 +444,13 @@ def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:
 
 
 def _describe_cpu_fallback(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | None:
-    """Returns a message that says where and why workers run their model on the CPU, or None if no worker does."""
+    """Returns a notice that workers fell back from GPU to CPU, with their nodes and the reason, or else None."""
     if not (on_cpu := [worker for worker in workers if ON_CPU in worker.labels]):
         return None
     nodes = sorted({worker.node for worker in on_cpu})
     active = choose_active_supervisor(supervisors)
     partly = "partly " if all(worker.labels[ON_CPU] == "offload" for worker in on_cpu) else ""
-    # Prefer the reason that the active supervisor publishes, and otherwise guess.
+    # Use the reason that the service's supervisor process publishes. If it publishes none, give the likely reason.
     guess = "no GPU had room for it at its start"
     if active and FAILURE in active.labels:
         guess += ", or it failed on those that had"
@@ -415,27 +459,36 @@ def _describe_cpu_fallback(workers: Sequence[Worker], supervisors: Sequence[Work
 
 
 def find_latest_failure(supervisors: Sequence[Worker]) -> tuple[str, int]:
-    """Returns the message and Unix time of the latest failure that any of the supervisors reports, or ("", 0)."""
+    """Returns the message and Unix time of a service's latest worker failure, or ("", 0) if there was none.
+
+    Each of the service's supervisor processes publishes the last failure that it saw.
+    """
     labels = max((each.labels for each in supervisors), key=lambda each: get_int_label(each, FAILED_AT))
     return get_text_label(labels, FAILURE), get_int_label(labels, FAILED_AT)
 
 
 def describe_why_not_ready(workers: Iterable[Worker]) -> str:
-    """Returns the likely reason why one of the workers does not become ready, or "" if no worker reports a reason.
+    """Returns a diagnosis for a worker that is stuck in startup, or "" if no worker has published one.
 
-    Users see this text as the service's last failure.
+    An example is "INSTANCE on NODE listens only on loopback ...". Users see the text as the service's last failure.
     """
-    return _format_first_worker_message_in_label(workers, ADVICE)
+    return _format_first_worker_diagnosis(workers, ADVICE)
 
 
 def describe_slow_start(workers: Iterable[Worker]) -> str:
-    """Returns a message about the failing health check of a worker that may still be loading, or ""."""
-    return _format_first_worker_message_in_label(workers, SYMPTOM)
+    """Returns a notice such as "INSTANCE on NODE is not ready yet: ERROR" if a worker is slow to start, or else "".
+
+    The worker has not necessarily failed, because it may still be loading a model.
+    """
+    return _format_first_worker_diagnosis(workers, SYMPTOM)
 
 
-def _format_first_worker_message_in_label(workers: Iterable[Worker], label: str) -> str:
-    """Returns "INSTANCE on NODE TEXT" for the first worker that has a text in the given label, or "" if none has."""
+def _format_first_worker_diagnosis(workers: Iterable[Worker], message_label_key: str) -> str:
+    """Returns "INSTANCE on NODE MESSAGE" for the first worker that has published a diagnostic message, or else "".
+
+    The message is read from the worker's label `message_label_key`.
+    """
     for worker in workers:
-        if text := get_text_label(worker.labels, label):
+        if text := get_text_label(worker.labels, message_label_key):
             return f"{worker.instance} on {worker.node} {text}"
     return ""

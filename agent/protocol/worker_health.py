@@ -1,12 +1,15 @@
 """Decides from a worker's health checks whether it is ready, and whether it has been unhealthy for too long.
 
-The module does no I/O and reads no clock. A job's keeper process uses it for a server, and the agent uses it for a
-worker that has a health function.
+The module does no I/O and reads no clock. For a server, the process that monitors the server's job uses this module.
+For a worker that has a health function, the agent uses it.
 
-A slow worker is not treated as dead. An overloaded server responds late, and stopping it would move its load to the
-other workers. So a single check never fails by timeout: any success counts, however late. A worker that does not
-respond (is *silent*) also gets more time than a worker that returns errors. A worker past its time limit is *overdue*.
-A worker that has never been ready has no time limit, because loading a model may take arbitrarily long.
+A slow worker is not treated as dead. An overloaded server responds late, and stopping it would overload the other
+workers too. So the rules are:
+
+- A single check has no timeout. A success counts, however late it comes.
+- A worker that does not respond (is *silent*) gets more time than a worker that returns errors.
+- A worker that has used up that time is *overdue*, and should be stopped.
+- A worker that has never been ready gets unlimited time, because a model may load for arbitrarily long.
 """
 
 from __future__ import annotations
@@ -22,24 +25,26 @@ if TYPE_CHECKING:
 
 # The interval in seconds between health checks of a worker that is ready.
 CHECK_SECONDS = 2.0
-# A worker stops counting as ready after this many seconds without a response to its health check.
+# Readiness timeout in seconds: a worker is marked as not ready if its health check gets no response for this long.
 UNREADY_SECONDS = 10.0
-# By default, a worker that was once ready is due to be stopped after this many seconds without a response to its health
-# check.
+# Default liveness timeout in seconds for a hanging worker. A worker that was once ready should be stopped if its health
+# check gets no response for this long.
 SILENT_SECONDS = 120.0
-# By default, a worker that was once ready is due to be stopped after its health checks have been refused or failed for
-# this many seconds.
+# Default liveness timeout in seconds for a failing worker. A worker that was once ready should be stopped if its health
+# checks are refused or return errors for this long.
 FAILING_SECONDS = 30.0
-# A worker stops counting as ready after this many consecutive failed health checks. One failure is tolerated, because
-# taking a worker out of service reroutes all requests that are pinned to it (sticky routing).
+# The number of consecutive failed health checks after which a worker is marked as not ready. One failure is tolerated,
+# because taking a worker out of service reroutes all of its sticky sessions.
 _FAILURES_UNTIL_UNREADY = 2
 
 
 class WorkerHealth:
     """Tracks one worker's health checks, to decide whether it is ready or has been unhealthy for too long.
 
-    `limit_s` is the number of seconds for which the worker may be unresponsive or failing. Without it, each of these
-    two cases has its own default. The attribute `has_served` becomes True at the first successful check.
+    `limit_s` is the liveness timeout: the seconds for which the worker may hang or fail. By default, a hanging worker
+    gets `SILENT_SECONDS`, and a failing worker gets `FAILING_SECONDS`.
+
+    The attribute `has_served` becomes True at the first successful check.
     """
 
     def __init__(self, limit_s: float | None = None) -> None:
@@ -64,8 +69,8 @@ class WorkerHealth:
 
     def record_check_result(self, now: float, error: str = "") -> None:
         """Records the result of a health check. `error` says why the check failed, and is "" if it passed."""
-        # A worker that kept this check waiting too long already counts as not ready. Count the wait as a failure of its
-        # own. Otherwise a late error would be tolerated as a first failure, and the worker would be ready again.
+        # Suppose that a check hangs until the worker is marked as not ready, and then returns an error. A single error
+        # is tolerated, so the worker would become ready again. To prevent that, count the hang as an extra failure.
         if self._is_unresponsive(now):
             self._consecutive_failures += 1
         self._oldest_open_check_at = math.inf
@@ -125,13 +130,15 @@ class WorkerHealth:
 def must_leave_stop_to_supervisor(
     unhealthy_worker: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]
 ) -> bool:
-    """Returns True if an unhealthy worker should be stopped only by the process that supervises its service.
+    """Returns True if an unhealthy worker must not be stopped locally, but only by its service's supervisor process.
 
-    If no other worker of the service is serving either, the workers probably fail for a common reason. They should then
-    be stopped one at a time, which only a supervisor of shoal 0.5 or later can do. Without such a supervisor, the
-    result is False.
+    If all workers of a service are down, they probably have a common cause. They should then be stopped one at a time,
+    and only a supervisor can coordinate that. So the result is True if both of these hold:
 
-    `workers` and `supervisors` must be those with the unhealthy worker's service name.
+    - No other worker of the service is serving.
+    - The service has a supervisor of shoal 0.5 or later. Those supervisors have the label `REVISION`.
+
+    The caller must already have filtered `workers` and `supervisors` by service name.
     """
     others = [
         worker

@@ -34,7 +34,10 @@ def _read_error_counts(api: Api) -> Iterator[MetricSample]:
 
 
 def _read_incident_counts(api: Api) -> Iterator[MetricSample]:
-    """Yields the counts of incidents, such as "slow requests". All counters except calls and errors are incidents."""
+    """Yields one sample for each kind of incident, such as "slow requests" or "stalled clients".
+
+    `api.counters` mixes counts of calls, errors and incidents. So the names of calls and errors are filtered out.
+    """
     call_and_error_names = {*api.call_names, ShoalError.kind, *ShoalError.by_kind}
     return samples_labelled_by_key(
         {name: api.counters[name] for name in {*INCIDENTS, *api.counters} - call_and_error_names}

@@ -31,13 +31,12 @@ class TcpHttpListener(BaseListener):
     group: int | None = None
     missing_group: str = ""
     unavailable_address: Address | None = None
-    """The address to bind later, if this machine does not have the configured address yet. None once it is bound.
+    """The configured address, while it cannot be bound because this machine does not have it yet. Otherwise None.
 
-    Until then, `sock` is only a placeholder, and the server retries the bind periodically.
+    While this field is set, `sock` is only a placeholder, and the server retries the bind periodically.
     """
     purpose: str = "HTTP"
-    """The port's name in error messages: "HTTP" or "metrics". In lower case, it is also the command-line flag's name.
-    """
+    """The port's name in error messages: "HTTP" or "metrics". Hints derive the flag `--http` or `--metrics` from it."""
 
     @property
     def address(self) -> Address:
@@ -48,6 +47,7 @@ class TcpHttpListener(BaseListener):
         return self.unavailable_address is not None
 
     def identify_client(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
+        """Returns an anonymous, read-only identity, because TCP does not reveal which user has connected."""
         return _ANONYMOUS_CALLER
 
     def rebind(self) -> TcpHttpListener:
@@ -73,8 +73,8 @@ def open_tcp_listener(address: Address, purpose: str = "HTTP") -> TcpHttpListene
     except AddressUnusable as error:
         if not error.is_temporary:
             raise
-        # The server needs a socket to wait on until the address appears. An unbound UDP socket suits, because it never
-        # becomes readable.
+        # The address cannot be bound yet, but the server's accept loop needs a socket to wait on. Give it an unbound
+        # UDP socket as a placeholder, because such a socket never becomes readable.
         placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         return TcpHttpListener(address_text(address), placeholder, unavailable_address=address, purpose=purpose)
 

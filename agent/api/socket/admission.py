@@ -19,7 +19,8 @@ from ...callers.shares import FairShareLimiter
 # Maximum number of client connections. A single user may use half of them, which is enough for Ray with 4096 workers.
 # Each connection needs a file descriptor and about 8 KiB.
 MAX_CLIENT_CONNECTIONS = 8192
-# Additional connections for root and the agent's user, so that an operator can always connect.
+# The number of extra connections that are reserved for root and the agent's user, so that an operator can always
+# connect.
 RESERVED = 64
 # Number of file descriptors that client connections must leave free for gossip, files, hardware detection and
 # libraries.
@@ -27,8 +28,9 @@ OTHER_DESCRIPTORS = 256
 # The connection limit never falls below this number, even if the process has few file descriptors. Running out of
 # descriptors is tolerable, because the server then just pauses accepting connections.
 MIN_CONNECTION_LIMIT = 64
-# When a connection must be closed to make room for an administrator, connections younger than this many seconds are
-# spared if possible. They may be in the middle of their call.
+# Grace period in seconds for new connections. If all connection slots are taken when an administrator connects, another
+# connection is evicted. Connections younger than this are spared if possible, because they may be in the middle of a
+# call.
 MIN_EVICTION_AGE_SECONDS = 1.0
 
 
@@ -90,9 +92,9 @@ class ConnectionLimiter:
             self._remove_client(client)
 
     def _choose_client_to_evict(self, now: float) -> AdmittedClient:
-        """Chooses a connection to close, among those of the user who has the most connections.
+        """Chooses a connection to close, to make room for an administrator. It belongs to the user with the most.
 
-        Old connections tend to belong to connection pools and watches, and brand-new ones may be in the middle of a
+        Old connections tend to be connection pools and watch streams, and brand-new ones may be in the middle of a
         call. So the choice is the youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old. If all are
         younger than that, the choice is the oldest.
         """

@@ -32,11 +32,13 @@ _OMITTED_NODE_DEFAULTS = (("here", False), ("schedulable", "yes"), ("udp_broken"
 
 
 def is_from_first_release(message: Mapping[str, Any]) -> bool:
-    """Returns True if a request seems to come from shoal's first release, and needs the old response format.
+    """Returns True if a request seems to come from a client of shoal's first release, which needs the old format.
 
-    Requests carry no version, so this is a heuristic. Later releases always send the field `compact`, but hand-written
-    clients may omit it too. Two habits tell the first release from those clients: it sent arguments even if they had
-    their default values, and it set a deadline on queries, where a deadline has no effect.
+    Requests carry no client version, so this is a heuristic. Later releases always send the field `compact`. A request
+    without that field comes from the first release or from a hand-written client.
+
+    Two habits identify the first release. It sent arguments even if they had their default values. It also sent
+    `deadline_ms` with read-only queries, where a deadline has no effect.
     """
     if "compact" in message:
         return False
@@ -63,8 +65,8 @@ def to_first_release_format(response: Answer) -> Answer:
 
 def _node_to_first_release_format(row: Answer) -> Answer:
     """Returns a node's dict without the fields that shoal's first release omitted."""
-    # The first release omitted more fields in a list of nodes than in the detailed description of one node. Tell the
-    # two apart by the field `engines`, which only the detailed description has.
+    # The first release omitted more fields from a node in a list than from a single node's details. Only a single
+    # node's details have the field `engines`, so that field shows which case this is.
     is_detailed = "engines" in row
     omitted_defaults = () if is_detailed else _OMITTED_NODE_DEFAULTS
     if not is_detailed:
