@@ -337,6 +337,7 @@ def _build_service_status(
     # Find the leader among the service's supervisor processes. If all are unreachable, use their last known state.
     active = choose_active_supervisor(live_supervisors or supervisors)
     if active is None:
+        # A worker has a version label (`REVISION`) if a supervisor process started it.
         was_supervised = any(REVISION in worker.labels for worker in workers)
         # A worker that is stuck in startup is normally reported as a failure by the service's supervisor process. This
         # service has no supervisor, so use the worker's own diagnosis as the failure message.
@@ -380,9 +381,7 @@ def _add_rolling_update_and_on_demand_status(
             load_fails=LOAD_FAILED in labels or bool(describe_why_not_ready(workers)),
         )
 
-    # Report a rolled-back update only if no later update has superseded it.
-    rolled_back = (number for number, _ in find_rolled_back_revisions(live_supervisors) if number >= status.revision)
-    rolled_back_revision = max(rolled_back, default=None)
+    rolled_back_revision = _find_latest_rolled_back_version(live_supervisors, status.revision)
     is_updating = rolled_back_revision is None and OUTDATED in labels
 
     # Warn about standby supervisors that have missed the latest rolling update. Do not warn during the update's canary
@@ -396,6 +395,16 @@ def _add_rolling_update_and_on_demand_status(
         given_up=rolled_back_revision,
         on_one_node=_describe_uneven_spread(workers, labels),
     )
+
+
+def _find_latest_rolled_back_version(supervisors: Sequence[Worker], current_version: int) -> int | None:
+    """Returns the version number of a service's latest rolled-back update, or None if there is none to report.
+
+    Suppose that the update to version 3 was rolled back, and the service has since been updated to version 4. That
+    rollback no longer matters, so versions below `current_version` are ignored.
+    """
+    rolled_back = (number for number, _ in find_rolled_back_revisions(supervisors) if number >= current_version)
+    return max(rolled_back, default=None)
 
 
 def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
@@ -413,6 +422,9 @@ def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mappin
     crowded_workers = (
         [worker for worker in workers if worker.node_id == crowded_node_id] if crowded_node_id else workers
     )
+
+    # Advise the user to cancel one worker's claim, so that its replacement starts on another node. That helps only if
+    # at least two ready workers share the crowded node.
     claim_ids = [worker.claim_id for worker in crowded_workers if worker.claim_id and worker.state == "ready"]
     spans_several_nodes = len({worker.node_id for worker in crowded_workers}) > 1
     if not spare_node or len(claim_ids) < 2 or spans_several_nodes:
