@@ -6,10 +6,12 @@ capacity. `renewer` keeps granted claims alive.
 
 Terms used in this package:
 
-- A *group* is a set of equal claims that are granted all together or not at all. Each of those claims is a *copy*.
+- A *gang request* asks for several equal claims that are granted all together or not at all. Those claims form a
+  *group*, and each of them is a *copy*.
 - A *part* (`CopiesOnNode`) is one node, with the number of copies that the node is asked for.
 - A *layout* is a distribution of a request's copies over nodes.
-- A *wait group* is a set of identical waiting requests of one user.
+- Requests are *identical* if the same user asks for the same resources, as in a parameter sweep.
+- A *wait group* is a set of identical waiting requests.
 - A *ticket* is the entry of a wait group in one node's wait queue.
 - The *view* is what this agent knows about all nodes. The view comes by gossip, so it may be stale.
 """

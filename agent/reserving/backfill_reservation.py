@@ -1,8 +1,8 @@
-"""`BackfillReservation`: chooses the nodes that set freed resources aside for a group of waiting requests.
+"""`BackfillReservation`: chooses the nodes on which a waiting job has its backfill reservation, as in Slurm.
 
-A large job would starve if small jobs took each GPU as soon as it became free. So some nodes set freed GPUs aside
-(reserve them) for the large job. Reserving on every node would leave many GPUs idle, so only the nodes where the job
-can start soonest reserve. Those nodes are chosen again as claims end.
+A large job would starve if small jobs took each GPU as soon as it became free. So some nodes reserve freed GPUs for the
+large job. Reserving on every node would leave many GPUs idle, so only the nodes where the job can start soonest
+reserve. Those nodes are chosen again as running jobs end.
 
 A reservation that moved all the time would starve the job too. Two rules prevent that:
 
@@ -25,14 +25,14 @@ from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.groups.shape import GroupShape
 from ..node.claims.queue_messages import ForecastStart
 
-# A waiting request has certain nodes set freed resources aside for it. The request switches to other nodes only if it
-# could start at least this many seconds earlier there.
+# Hysteresis for moving a waiting job's backfill reservation to other nodes. The job must be able to start at least this
+# many seconds earlier there.
 _MIN_GAIN_TO_MOVE_SECONDS = 1.0
-# A waiting request may switch the nodes that reserve resources for it, based on a guessed start time. After the first
-# such switch, further guesses are ignored for this many seconds.
+# Initial cooldown in seconds after a backfill reservation has moved to other nodes because of a guessed start time.
+# During the cooldown, another guess cannot move the reservation again.
 _FIRST_MOVE_COOLDOWN_SECONDS = 1.0
-# A waiting request may switch the nodes that reserve resources for it. If the start times are only guesses, the wait on
-# the new nodes must be this many times shorter.
+# Safety factor for guessed start times. A guess moves a backfill reservation to other nodes only if the job's wait
+# would be this many times shorter there.
 _GUESSED_WAIT_FACTOR = 2
 
 Layout = Mapping[str, int]
@@ -43,8 +43,8 @@ class PredictedNodeAvailability(NamedTuple):
     """A node's prediction of when it will have enough free resources for a waiting request.
 
     - `starts` holds the predicted times, on this agent's clock.
-    - `reserves` is the number of claims for which the node was setting resources aside when it answered.
-    - `unused_s` is the idle time of the workers that the node would have to evict to make room. It is infinity if the
+    - `reserves` is the size, in claims, of the request's backfill reservation on the node when the node answered.
+    - `unused_s` says how long the workers that the node would have to evict have been idle. It is infinity if the
       node has free capacity.
     """
 
@@ -63,10 +63,12 @@ class PredictedNodeAvailability(NamedTuple):
 
 
 class BackfillReservation:
-    """Chooses the nodes that set freed resources aside for waiting requests, so that small jobs cannot starve them.
+    """Chooses the nodes that reserve resources for a waiting job, so that backfilled small jobs cannot starve it.
 
-    `layout` maps the id of each chosen node to the number of claims reserved there. `trial_layout` does the same for
-    nodes that may replace the chosen nodes. Both sets of nodes reserve resources until one set has won.
+    `layout` maps the id of each chosen node to the number of claims reserved there.
+
+    The reservation can move to better nodes, make-before-break. During a move, `trial_layout` holds the new nodes, and
+    both the old and the new nodes reserve.
     """
 
     def __init__(self, shape: GroupShape) -> None:
@@ -74,23 +76,25 @@ class BackfillReservation:
         self.layout: Layout = {}
         self.trial_layout: Layout = {}
         self._move_cooldown_s = 0.0
-        """After the reservation has moved to other nodes, guessed start times are ignored for this many seconds."""
+        """The cooldown in seconds after a move of the backfill reservation, in which no guess can cause a new move."""
         self._move_cooldown_until = 0.0
 
     def claims_reserved_on_node(self, node_id: str) -> int:
-        """Returns the number of claims for which the node should set freed resources aside."""
+        """Returns the size of the backfill reservation that the node should hold, as a number of claims."""
         return max(self.layout.get(node_id, 0), self.trial_layout.get(node_id, 0))
 
     def record_grant(self) -> None:
-        """Records that a request was granted. The next request may then reserve on other nodes without delay."""
+        """Resets the cooldown on moving the backfill reservation, because the waiting request has been granted."""
         self._move_cooldown_s = self._move_cooldown_until = 0.0
 
     def move_to_nodes_with_earliest_start(self, forecasts: Mapping[str, PredictedNodeAvailability], now: float) -> None:
-        """Moves the waiting requests' reservation to the nodes on which they can start soonest.
+        """Moves a waiting job's backfill reservation to the nodes on which the job can start soonest.
 
-        A move takes two calls: one begins it, and a later one finishes it after the new nodes have answered.
-        `forecasts` holds each node's predicted start times by node id, best node first. `self.layout` holds the
-        reserved nodes, and `self.trial_layout` the nodes to which a move has begun.
+        The move is make-before-break, and takes two calls. The first call makes the new nodes (`self.trial_layout`)
+        reserve as well as the old nodes (`self.layout`). After the new nodes have confirmed, a later call keeps only
+        the better set.
+
+        `forecasts` holds each node's predicted start times by node id, best node first.
         """
         current_start = _forecast_start_on_all_nodes(self.layout, forecasts)
         if current_start is None or not self._do_reserved_nodes_meet_placement_rules(forecasts):
@@ -99,22 +103,25 @@ class BackfillReservation:
             self.layout = self._choose_nodes_with_earliest_start(forecasts, now)
             self.trial_layout = {}
         elif not self.trial_layout:
-            self._begin_move_if_other_nodes_start_sooner(forecasts, current_start, now)
+            self._begin_moving_reservation_if_job_starts_sooner(forecasts, current_start, now)
         elif self._have_new_nodes_confirmed_reservation(forecasts):
-            self._keep_old_or_new_reserved_nodes(forecasts, current_start, now)
+            self._commit_or_abort_reservation_move(forecasts, current_start, now)
 
-    def _begin_move_if_other_nodes_start_sooner(
+    def _begin_moving_reservation_if_job_starts_sooner(
         self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
-        """If other nodes promise a much earlier start than the reserved nodes, has them reserve resources too."""
+        """Begins to move the backfill reservation, if the job could start much earlier on other nodes.
+
+        Until the move is finished, both the old and the new nodes reserve resources.
+        """
         best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
         best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
         self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
 
-    def _keep_old_or_new_reserved_nodes(
+    def _commit_or_abort_reservation_move(
         self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
-        """Moves the reservation to the new nodes if they still promise a much earlier start, or else drops them."""
+        """Commits a move of the backfill reservation if the new nodes are still much better, or else aborts it."""
         trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
         if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
             self.layout = self.trial_layout
@@ -122,9 +129,9 @@ class BackfillReservation:
         self.trial_layout = {}
 
     def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, PredictedNodeAvailability]) -> bool:
-        """Returns True if all the nodes to which the reservation may move have confirmed that they reserve resources.
+        """Returns True if each node to which the backfill reservation is moving has acknowledged its part of it.
 
-        A node that is missing from `forecasts` is not waited for.
+        Nodes that are missing from `forecasts` are ignored.
         """
         return all(
             node_id not in forecasts or forecasts[node_id].reserves >= copies
@@ -132,9 +139,10 @@ class BackfillReservation:
         )
 
     def _start_move_cooldown(self, now: float, *, is_guess: bool) -> None:
-        """Starts a period during which a mere guess of a start time cannot move the reservation to other nodes.
+        """Starts a cooldown after the backfill reservation has moved to other nodes, to keep it from flapping.
 
-        `is_guess` means that the move just made was based on a guess. The period then doubles.
+        During the cooldown, only start times that are certain can cause another move. Each move that was based on a
+        guessed start time (`is_guess`) doubles the cooldown.
         """
         if is_guess:
             self._move_cooldown_s = 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
@@ -165,10 +173,10 @@ class BackfillReservation:
     def _choose_nodes_with_earliest_start(
         self, forecasts: Mapping[str, PredictedNodeAvailability], now: float
     ) -> Layout:
-        """Returns the nodes on which the request could start soonest, with the number of claims on each node.
+        """Returns the nodes on which a waiting request could start soonest, with the number of claims on each node.
 
-        In a tie, the nodes that already hold capacity back for the request win. Next, among nodes that would have to
-        evict workers, the node whose workers have been idle longest wins.
+        There are two tie-breakers. First, prefer the nodes that already hold the request's backfill reservation.
+        Second, if workers have to be evicted, prefer the node whose workers have been idle longest.
         """
         node_ids = sorted(forecasts, key=lambda node_id: (node_id not in self.layout, -forecasts[node_id].unused_s))
         ranked_forecasts = [forecasts[node_id] for node_id in node_ids]

@@ -34,11 +34,11 @@ from .search import ClaimSearch
 from .stalls import SearchOnce, StalledSearchWatchdog
 from .waitlist import Waitlist
 
-# Maximum number of identical requests that search for a node at the same time. One slow search delays the results of
-# all younger requests, so this also limits how many granted claims can sit unused.
+# Maximum number of identical requests that search for a node in parallel. Their results are returned in FIFO order, so
+# one slow search makes the claims of all later requests sit unused. The limit bounds that waste.
 _MAX_CONCURRENT_SEARCHES = 2 * MAX_CONCURRENT_REQUESTS
-# A request that has got its claim may still have to wait for older requests to finish. Its caller expects a fresh
-# lease. So the claim is renewed first if that wait took more than this many seconds.
+# Threshold in seconds for renewing a new lease before the client gets it. Results are returned in FIFO order, so a
+# granted request can be held up behind older requests while its lease runs down.
 _RENEW_AFTER_HELD_SECONDS = 0.2
 
 
@@ -56,14 +56,14 @@ class SearchBurst:
         self.size: int = 0
         """The number of identical requests that are searching, waiting to search, or waiting to return a result."""
         self._admission_lock = trio.StrictFIFOLock()
-        """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
+        """A lock that lets requests start their searches in FIFO order. Only its holder counts the free capacity."""
         self._admitted_requests: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
         A request's event is set when all older requests have finished.
         """
         self._search_ended = trio.lowlevel.ParkingLot()
-        """The next request sleeps here until it may search. That request is woken whenever an earlier search ends."""
+        """A condition variable on which the next request waits to start its search. Notified when a search ends."""
         self._admissions_left = 0
         """The number of further requests that may start to search before free capacity has to be counted again."""
 
@@ -81,8 +81,8 @@ class SearchBurst:
         arrived_behind_others = self.size > 0
         outcome: ReserveOutcome | None = None
         held_back_s = 0.0
-        with trio.move_on_at(deadline) as timeout, self._count_request_as_in_progress() as is_oldest:
-            if not await self._wait_for_admission(request, is_oldest):
+        with trio.move_on_at(deadline) as timeout, self._register_request_in_fifo_order() as is_oldest:
+            if not await self._wait_for_turn_to_search_for_node(request, is_oldest):
                 return None
             outcome = await self._stall_watchdog.search_with_restarts(request, deadline, search_once)
 
@@ -117,11 +117,11 @@ class SearchBurst:
         return outcome
 
     @contextlib.contextmanager
-    def _count_request_as_in_progress(self) -> Generator[trio.Event]:
-        """Counts one request in `self.size` for the duration of the `with` block.
+    def _register_request_in_fifo_order(self) -> Generator[trio.Event]:
+        """Registers a request that wants to search for a node, for the duration of the `with` block.
 
-        Yields an event that is set once this request is the oldest request that is searching. The request may return
-        its result only then.
+        Requests search in parallel, but must return their results in FIFO order. The yielded event is set when it is
+        this request's turn to return.
         """
         is_oldest = trio.Event()
         self.size += 1
@@ -139,11 +139,13 @@ class SearchBurst:
                     self._admitted_requests[0].set()
                 self._search_ended.unpark()
 
-    async def _wait_for_admission(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
-        """Waits until `request` may search for a node, and returns True.
+    async def _wait_for_turn_to_search_for_node(self, request: ReserveRequest, is_oldest_request: trio.Event) -> bool:
+        """Waits until it is the turn of `request` to search for a free node, and returns True.
 
-        Returns False if identical requests remain in the wait queue, because this request must then queue behind them.
-        Sets the event `is_oldest` if no other request is searching.
+        Returns False if identical requests are in the wait queue. This request must then join the queue too, so that it
+        does not overtake them.
+
+        Sets the event `is_oldest_request` if no other request is searching.
         """
         try:
             # Try the lock without awaiting first, which saves most requests one pass through the event loop.
@@ -160,9 +162,9 @@ class SearchBurst:
                     # Make the next request count the free capacity again.
                     self._admissions_left = 0
                     return False
-                is_oldest.set()
+                is_oldest_request.set()
             self._admissions_left -= 1
-            self._admitted_requests.append(is_oldest)
+            self._admitted_requests.append(is_oldest_request)
             return True
         finally:
             self._admission_lock.release()
@@ -175,8 +177,8 @@ class SearchBurst:
         if searching_count >= _MAX_CONCURRENT_SEARCHES or self._waitlist.has_identical_waiter(request):
             return False
         if self._admissions_left <= 0:
-            # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
-            # the next several requests too, and remember the surplus.
+            # Count how many more requests fit on the cluster. Counting is slow, so count ahead for the next several
+            # requests too, and cache the result.
             max_count = 2 * searching_count + MAX_CONCURRENT_REQUESTS
             fitting_count = await ClaimSearch(self._node_client, request).count_fitting_requests(max_count)
             self._admissions_left = fitting_count - searching_count

@@ -20,8 +20,8 @@ from ..errors import Busy
 MAX_CONCURRENT_CALLS = 8
 # Maximum number of one user's new requests that run at the same time.
 MAX_CONCURRENT_REQUESTS = 16
-# A request that has run for this many seconds no longer counts towards the limit on a user's concurrent requests. A
-# request that takes so long is waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
+# Time in seconds after which a running request stops counting towards its user's concurrency limit. Such a slow request
+# is only waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
 _SLOW_REQUEST_SECONDS = 1.0
 # Maximum seconds that a new request for resources waits behind the same user's other requests before it starts. This
 # wait plus the time to run the request must stay below the client's timeout of 30 s.
@@ -74,11 +74,13 @@ class NodeCallQueue:
 
 
 class UserRequestQueue:
-    """Starts one user's new requests for resources in order of arrival, and limits how many run at once.
+    """A FIFO queue that limits how many of one user's requests for resources run at once.
 
-    The limit leaves the agent time for lease renewals, gossip and other users when many requests arrive together.
-    `paused_until` returns the time before which no request may start. The agent sets such a pause when its lease
-    renewals are running late.
+    A user may send thousands of requests together. The limit leaves the agent time for lease renewals, gossip and other
+    users.
+
+    The agent also pauses the queue when its lease renewals are running late. `paused_until` returns the time at which
+    that pause ends.
     """
 
     def __init__(self, paused_until: Callable[[], float]) -> None:

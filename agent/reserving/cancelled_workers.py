@@ -30,14 +30,14 @@ from ..errors import ShoalError
 from ..protocol.frames import Answer
 from .node_client import NodeClient
 
-# A request that needs the resources of a cancelled worker waits for that worker to stop, until at most this many
-# seconds after the cancellation. The value must stay below the clients' timeout of 10 s.
+# Timeout in seconds, counted from a worker's cancellation, for which new requests wait for that worker to free its
+# resources. It must stay below the client timeout of 10 s.
 STOP_WAIT_SECONDS = 5.0
 # Seconds between two polls that ask a node whether its cancelled workers have stopped. All requests that wait for
 # workers on that node share the same polls.
 _POLL_SECONDS = 0.1
-# A request stops waiting for cancelled workers this many seconds before the caller's deadline, so that the caller gets
-# a refusal and not a timeout.
+# Safety margin in seconds before the caller's deadline. A request stops waiting for cancelled workers to exit this much
+# earlier, so that the caller gets a refusal and not a timeout.
 _DEADLINE_MARGIN_SECONDS = 0.25
 
 _Result = TypeVar("_Result")
@@ -67,10 +67,10 @@ class NeededCapacity(NamedTuple):
     shape: GroupShape = ONE_COPY
 
     def blocking_workers(self, stopping_workers: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the cancelled workers that must stop before a refused request can be granted.
+        """Returns the cancelled workers that must finish stopping before a refused request can be granted.
 
-        A worker counts if its node would have room for at least one of the request's claims once that node's cancelled
-        workers have stopped. Returns [] if the request would not fit even after all the workers have stopped.
+        These are the cancelled workers on each node that would then have room for some of the request. Returns [] if
+        the whole request would still not fit, so that waiting is pointless.
         """
         capacity: list[CopiesOnNode] = []
         blockers: list[StoppingWorker] = []
@@ -96,7 +96,7 @@ class CancelledWorkers:
     def __init__(self, node_client: NodeClient) -> None:
         self._node_client = node_client
         self._stopping_workers: dict[tuple[str, int], StoppingWorker] = {}
-        """The cancelled workers that are still stopping, by node id and the number that the node gave their claim."""
+        """The cancelled workers that are still stopping. The key is the node id and the fencing token of the claim."""
         self._polled_node_ids: set[str] = set()
         """The ids of the nodes that were just asked whether their cancelled workers have stopped."""
 
@@ -178,8 +178,8 @@ class CancelledWorkers:
 def _node_resources_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
     """Returns a node's resources as they will be once these claims have ended.
 
-    `stock` describes the node's resources according to the latest gossip. That gossip may already show some of the
-    claims as ended.
+    `stock` is the node's resource accounting according to the latest gossip. Some of the claims may have been
+    subtracted there already.
     """
     for claim in claims:
         amounts = {**claim["resources"], CPUS: round(claim["cpus"] * MILLI_PER_UNIT), MEMORY: claim["memory_mb"]}

@@ -76,8 +76,11 @@ async def fetch_wait_queues(node_client: NodeClient, caller: Caller) -> NodeAnsw
 async def nodes_to_search_for_claim(node_client: NodeClient, caller: Caller) -> list[NodeRecord]:
     """Returns the nodes to ask when looking up a claim id.
 
-    The id may belong to a granted claim, or to a request that is still waiting. So the list has this node, the nodes
-    that may have granted claims, and the nodes from which waiting requests may have been sent.
+    These are:
+
+    - this node;
+    - the nodes that may have granted claims;
+    - the nodes whose local users may have waiting requests, because such a request has a claim id too.
     """
     view = node_client.agent.view
     node_ids = [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))]
@@ -97,20 +100,20 @@ def _gossip_shows_claims_or_waiters(node: NodeRecord) -> bool:
 
 
 class IdMatchMode(enum.IntEnum):
-    """How loosely to match a given id, if no claim, group of claims or waiting request has exactly that id."""
+    """The rules for looking up a claim id that has no exact match, such as `3f9c` for `3f9c01ab...`."""
 
     EXACT = 0
-    """Only an exact match counts."""
+    """The id is never treated as an abbreviation of a longer claim id."""
     OF_PROGRAM = 1
-    """For an id that comes from a program. An id that shoal has generated may be abbreviated.
+    """The lookup mode for programs. Random claim ids that shoal has generated may be abbreviated, like git hashes.
 
-    Two users can choose the same id. If one claim with the id has ended, the program probably means the ended claim.
-    Other users' claims on other nodes are then ignored.
+    Suppose that Alice's claim `train` has ended, and that Bob has a claim `train` on another node. Alice's program
+    probably means the ended claim, so this mode ignores Bob's claim.
     """
     TYPED = 2
-    """For an id that a person has typed. An id that shoal has generated may be abbreviated."""
+    """The lookup mode for people. Random claim ids that shoal has generated may be abbreviated, like git hashes."""
     PREFIX = 3
-    """The given id may be a prefix of any claim id, including one that a user has chosen."""
+    """The loosest lookup mode. Even claim ids that users have chosen may be abbreviated, such as `tra` for `train`."""
 
 
 class MatchingClaims(NamedTuple):
@@ -129,10 +132,13 @@ class MatchingClaims(NamedTuple):
 async def find_claims(
     node_client: NodeClient, nodes: list[NodeRecord], wanted_id: str, caller: Caller, match_mode: IdMatchMode
 ) -> MatchingClaims:
-    """Asks `nodes` for the claims and waiting requests that `wanted_id` refers to.
+    """Looks up a claim id that a user has given, as in `shoal release train`, by asking `nodes`.
 
-    `wanted_id` may be the id of one claim, the id of a group of claims that were requested together, or an abbreviation
-    of either.
+    Returns the matching claims and waiting requests. `wanted_id` can have three forms:
+
+    - the id of one claim, such as `train.0`;
+    - the id of a gang request, such as `train`, which matches its claims `train.0`, `train.1` and so on;
+    - a prefix of an id, if `match_mode` allows that.
 
     Raises:
         Refused: the id is ambiguous.
@@ -165,7 +171,7 @@ async def find_claims(
 
 def _raise_if_id_is_ambiguous(wanted_id: str, matches: list[Answer], matching_claims: list[Answer]) -> None:
     """Raises Refused if the matches stem from different requests, or if two matching claims have the same id."""
-    spans_several_requests = len(set(map(_originating_request_key, matches))) > 1
+    spans_several_requests = len(set(map(_key_of_request_that_created_claim, matches))) > 1
     if spans_several_requests or len({claim["claim_id"] for claim in matching_claims}) < len(matching_claims):
         listed = ", ".join(f"{match['claim_id']} on {match['name']}" for match in matches[:4])
         raise Refused(f"{wanted_id!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
@@ -209,7 +215,7 @@ def _select_best_id_matches(
     is_group_id = best["claim_id"] != wanted_id
 
     def is_in_same_group_as_best(entry: Answer) -> bool:
-        return is_group_id and _originating_request_key(entry) == _originating_request_key(best)
+        return is_group_id and _key_of_request_that_created_claim(entry) == _key_of_request_that_created_claim(best)
 
     return [entry for entry in matches if sort_key(entry) == sort_key(best) or is_in_same_group_as_best(entry)]
 
@@ -239,12 +245,12 @@ async def fetch_group_claims(node_client: NodeClient, claim: Answer, caller: Cal
         row
         for answer in replies.answers
         for row in answer["claims"]
-        if _originating_request_key(row) == _originating_request_key(claim)
+        if _key_of_request_that_created_claim(row) == _key_of_request_that_created_claim(claim)
     ]
 
 
 def is_claim_stopping(claim: Answer) -> bool:
-    """Returns True if the claim is about to end, and its user has been given a grace period to stop working."""
+    """Returns True if the claim is in its grace period: it is about to end, and its work has been told to stop."""
     return bool(claim.get("cancelled") or claim.get("stopping"))
 
 
@@ -265,7 +271,7 @@ def _claim_id_matches_prefix(claim: Mapping[str, Any], prefix: str, match_mode: 
     return (may_be_abbreviated or match_mode is IdMatchMode.PREFIX) and claim["claim_id"].startswith(prefix)
 
 
-def _originating_request_key(claim: Mapping[str, Any]) -> tuple[str, str, int]:
+def _key_of_request_that_created_claim(claim: Mapping[str, Any]) -> tuple[str, str, int]:
     """Returns a key that is equal for all claims that one request has created.
 
     The key consists of the request's claim id, the id of the requesting agent, and the user's uid.

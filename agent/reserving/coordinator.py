@@ -43,18 +43,18 @@ from .waitlist import ProgressCallback, WaitingRequest, Waitlist
 # Timeout in seconds for a request that does not wait for capacity. It is below the client's default timeout of 10 s, so
 # that the client always gets an answer. A client that timed out would not know whether any node had granted a claim.
 REQUEST_TIMEOUT_SECONDS = 9.0
-# Maximum number of granted requests that the agent remembers (a few MiB in total), so that a repeated request gets its
-# original claim back. Repeating a request that has been forgotten may create a second claim on another node.
+# Size of the cache of granted requests that makes retries idempotent (a few MiB in total). A retry of a request that
+# has dropped out of the cache may create a second claim on another node.
 _MAX_REMEMBERED_GRANTS = 4096
 # An agent that has just started may not know the other nodes yet. It delays requests by up to `_SETTLE_SECONDS` while
 # it discovers them, and checks every `_POLL_SECONDS` whether it has finished.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
-# For this many seconds after a request has stopped waiting, the agent remembers when that wait began. A job that then
-# fails to start can request its resources again, and keeps its old position in the wait queue.
+# Seconds for which the agent remembers when a finished wait began. If a job is granted but then fails to start, it can
+# request its resources again within this time, and keeps its old position in the wait queue.
 _REMEMBER_WAIT_SECONDS = 180.0
-# A request that arrives after identical requests may have to wait for their searches. It gets at least this many
-# seconds to finish its own search, even if its caller asked for a shorter wait.
+# Minimum timeout in seconds for a request that is held up behind the searches of earlier, identical requests. It
+# applies even if the caller asked for a shorter wait, so that there is time for one search.
 _MIN_SEARCH_SECONDS = 1.0
 # Timeout in seconds for telling a client that its request was cancelled. Only a client that has stopped reading from
 # its connection takes this long.
@@ -82,7 +82,7 @@ NO_WAIT = WaitOptions()
 
 
 class _GrantRecord(NamedTuple):
-    """A record of granted claims, kept so that a repeat of the same request gets the same claims.
+    """An entry in the cache that makes requests idempotent: a retry of the request gets the same claims.
 
     It stores node ids instead of node records, because each node record takes tens of KiB.
     """
@@ -108,7 +108,7 @@ class ClaimCoordinator:
         self._pending_searches = PendingSearches(self.node_client)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
-        """The requests that are searching for a free node, with identical requests grouped under one key."""
+        """For each kind of request (same user, same resources), the object that keeps their searches in FIFO order."""
         self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
@@ -160,8 +160,8 @@ class ClaimCoordinator:
             return await self._reserve_once(request, wait)
 
         # The user has just cancelled workers, which may still hold the resources that this request needs. So retry the
-        # request each time that one of those workers stops. Clear `since_round`, so that a retry does not reuse the
-        # nodes' answers to earlier attempts.
+        # request each time that one of those workers stops.
+        # Clear `since_round`, so that each retry fetches fresh data from the nodes instead of using cached answers.
         request = attrs.evolve(request, since_round=None)
 
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
@@ -193,10 +193,10 @@ class ClaimCoordinator:
             waiter = QueuedClaimRequest(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
             self._cancel_reports[key] = wait.report_cancel
             try:
-                # The timeouts normally count from the request's arrival. For a caller that has waited before, the step
-                # above may have called other nodes, so count from now.
+                # Choose when the request's timeout starts. That is normally on arrival. But verifying an earlier wait
+                # (`waited_s`) may have needed calls to other nodes, so in that case the timeout starts now.
                 started_at = trio.current_time() if wait.waited_s else arrived_at
-                outcome = await self._search_or_wait(request, wait, started_at, waiter)
+                outcome = await self._claim_free_capacity_or_join_wait_queue(request, wait, started_at, waiter)
             finally:
                 del self._cancel_reports[key]
                 if wait.seconds:
@@ -214,9 +214,9 @@ class ClaimCoordinator:
             return outcome
 
     async def check_group_fits(self, request: ReserveRequest) -> ReserveOutcome:
-        """Checks whether a request for a group of claims would fit in this agent's view of the cluster.
+        """Does a dry run of a gang request, using gossiped data. Returns a refusal if only part of the gang would fit.
 
-        Nothing is claimed. A request for a single claim is not checked.
+        A request for a single claim is not checked.
         """
         await self.wait_for_discovery()
         if request.copies > 1:
@@ -250,21 +250,21 @@ class ClaimCoordinator:
             await self._release_undelivered_claims(request)
         return reported_start
 
-    async def _search_or_wait(
+    async def _claim_free_capacity_or_join_wait_queue(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome:
         """Searches for free capacity. If there is none and the request may wait, waits in the wait queue."""
         if not wait.seconds or (request.caller.uid, request.claim_id) in self._grants:
             outcome = await self._search_within_concurrency_limit(request, wait, started_at, request)
         else:
-            search = partial(self._search_before_wait, request, wait, started_at, waiter)
+            search = partial(self._search_for_free_nodes_before_queueing, request, wait, started_at, waiter)
             outcome = await self._pending_searches.run_cancellable(request, waiter, search)
         if outcome is not None:
             return outcome
         waiter = attrs.evolve(waiter, deadline=started_at + wait.seconds)
         return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
 
-    async def _search_before_wait(
+    async def _search_for_free_nodes_before_queueing(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome | None:
         """Searches for free capacity for a request that may wait. Returns None if it must join the wait queue.
@@ -272,33 +272,37 @@ class ClaimCoordinator:
         A request skips the search while identical requests are in the wait queue, so that it cannot overtake them.
         """
         if request.copies == 1 and request.task.as_read().model is None:
-            return await self._search_alongside_identical_requests(request, wait, started_at, waiter)
+            return await self._search_for_free_node_in_fifo_order(request, wait, started_at, waiter)
         if self.waitlist.has_identical_waiter(request):
             return None
-        # A request for a group of claims, or for running a model, searches once before it joins the wait queue. The
-        # search detects a group that can never fit, and decides whether the model will run on GPUs or on CPUs.
+        # Gang requests and requests to run a model search once before they join the wait queue. The search rejects a
+        # gang that can never fit, and decides whether a model will run on GPUs or on CPUs.
         return await self._search_within_concurrency_limit(request, wait, started_at, request)
 
-    async def _search_alongside_identical_requests(
+    async def _search_for_free_node_in_fifo_order(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome | None:
-        """Searches for a free node in parallel with identical requests, while keeping their order of arrival.
+        """Tries to find a free node for a request, before the request resorts to the slower wait queue.
+
+        A parameter sweep sends many identical requests at once. They search in parallel for speed, but are granted in
+        FIFO order for fairness.
 
         Returns None if the request must join the wait queue.
         """
-        # A burst is the set of identical requests that are searching at the same time.
+        # Get the object that keeps the searches of identical requests in FIFO order.
         burst = self._bursts.get(request.wait_group_key)
         if burst is None:
             burst = self._bursts[request.wait_group_key] = SearchBurst(self.node_client, self.waitlist)
 
         is_behind_identical_requests = burst.size or self.waitlist.has_identical_waiter(request)
         if not is_behind_identical_requests:
-            # Let the request complete its search, however short its allowed wait.
+            # No request is ahead of this one. Let its search run to the end, even if the caller asked for a very short
+            # wait.
             deadline = math.inf
         elif _must_queue_behind_identical_requests(request, wait):
             return None
         else:
-            # Leave enough time for one search, even if the caller asked for a shorter wait.
+            # Earlier requests can hold this request up, so it needs a deadline. Allow time for at least one search.
             gpu_driver_wait_s = max_driver_wait_seconds(self._agent.view, request.task.demand, wait.driver_seconds)
             deadline = started_at + max(wait.seconds, _MIN_SEARCH_SECONDS + gpu_driver_wait_s)
 
@@ -394,7 +398,7 @@ class ClaimCoordinator:
         search.
         """
         with driver_wait.deadline_scope():
-            return await self._answer_repeated_request(search, uid_and_claim_id) or await search.run()
+            return await self._fetch_existing_claims_for_retried_request(search, uid_and_claim_id) or await search.run()
         return search.refusal_outcome(gave_up=True)
 
     def granting_node_ids(self, uid: int, claim_id: str) -> list[str]:
@@ -402,10 +406,10 @@ class ClaimCoordinator:
         granted = self._grants.get((uid, claim_id))
         return [node_id for node_id, _ in granted.parts] if granted else []
 
-    async def _answer_repeated_request(
+    async def _fetch_existing_claims_for_retried_request(
         self, search: ClaimSearch, uid_and_claim_id: tuple[int, str]
     ) -> ReserveOutcome | None:
-        """Returns the existing claims to a client that has resent a request that was already granted.
+        """Makes retries idempotent: returns the existing claims if a client resends a request that was already granted.
 
         A normal search might not find those claims, because they can make their nodes look full. So this method asks
         the nodes that granted the claims.
@@ -418,7 +422,7 @@ class ClaimCoordinator:
         earlier_grant = self._grants[uid_and_claim_id]
         uid, _ = uid_and_claim_id
         request = search.request
-        parts = self._known_nodes_of_earlier_grant(earlier_grant)
+        parts = self._look_up_nodes_that_granted_request(earlier_grant)
 
         # 1. Check that the earlier claims still exist. Asking a node for a claim that has ended would create a new
         # claim there, even if the request now excludes that node.
@@ -445,7 +449,7 @@ class ClaimCoordinator:
         claims = await search.acquire_claims(parts, is_repeat=True)
         return ReserveOutcome(claims, parts) if claims else search.refusal_outcome()
 
-    def _known_nodes_of_earlier_grant(self, grant: _GrantRecord) -> tuple[CopiesOnNode, ...]:
+    def _look_up_nodes_that_granted_request(self, grant: _GrantRecord) -> tuple[CopiesOnNode, ...]:
         """Returns the nodes that granted a request, with their numbers of claims. Unknown nodes are left out."""
         view = self._agent.view
         return tuple(

@@ -30,7 +30,7 @@ _WORKER_GPUS_CACHE_KEY = "the GPUs of workers"
 
 
 async def allow_integrated_if_too_few_gpus(node_client: NodeClient, request: ReserveRequest) -> ReserveRequest:
-    """Lets a request for several claims use integrated graphics, if there are too few discrete GPUs for all of them."""
+    """Lets a gang request use integrated graphics, if the cluster has too few discrete GPUs for the whole gang."""
     shape = request.shape
     # Both lists below have one item for the task's own requirement, followed by one for each fallback requirement.
     avoids_graphics = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
@@ -100,8 +100,8 @@ async def _should_exclude_integrated_gpus(node_client: NodeClient, request: Rese
     if not is_integrated_gpu_relevant:
         return False
 
-    # 1. A request may list alternative requirements (fallbacks), but it waits for only one of them. Consider only that
-    # one, so that GPUs for a second choice cannot make the request skip its first choice.
+    # 1. A request may list several hardware requirements in order of preference, but it queues for only one of them.
+    # Drop the other requirements, so that their GPUs do not affect the decision.
     if request.options.fallbacks:
         awaited_decision = await ClaimSearch(node_client, request).place_each_requirement(
             partial(choose_decision_to_wait_for, shape=request.shape)

@@ -28,12 +28,13 @@ from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 async def restrict_to_fastest_run_mode(
     node_client: NodeClient, request: ReserveRequest, *, waits: bool
 ) -> ReserveRequest:
-    """Restricts a request to the fastest way in which its model can run on the cluster.
+    """Returns a request to run an ML model, with a minimum speed added so that the model does not end up on CPUs.
 
-    From fastest to slowest, a model runs wholly on GPUs, partly offloaded to main memory, or on CPUs. Without the
-    restriction, one node's refusal could make the search settle for a slower way.
+    A model runs fastest wholly on GPUs, slower if partly offloaded to main memory, and slowest on CPUs. The minimum is
+    the fastest of these modes for which the cluster has room. Without a minimum, one refusal from a GPU node could make
+    the search settle for a slower mode.
 
-    If `waits` is true, the model only has to fit once the nodes are idle. Otherwise it must fit now.
+    If the request may queue (`waits`), busy nodes count as having room. A request without a model is returned as is.
     """
     task = request.task.as_read()
     has_model = task.model is not None or (task.reading is not None and task.reading.possible_model is not None)
@@ -44,27 +45,29 @@ async def restrict_to_fastest_run_mode(
     refreshed_ids: set[str] = set()
 
     async def fits_after_refresh(search: ClaimSearch) -> bool:
-        """Fetches fresh data from the nodes that look full, and returns True if the request fits after all."""
+        """Asks the nodes that gossip shows as full for fresh data. Returns True if the request fits after all."""
         if waits:
             return False
-        nodes = await search.place_task(partial(_nodes_that_may_only_look_full, request, refreshed_ids))
+        nodes = await search.place_task(partial(_full_nodes_to_recheck_for_free_capacity, request, refreshed_ids))
         if not nodes:
             return False
         refreshed_ids.update(node.node_id for node in nodes)
         await node_client.refresh_nodes(nodes, request.since_round)
         return await search.place_task(request_fits)
 
-    # The caller may list alternative node requirements (fallbacks), and their order matters more than speed. So choose
-    # the requirement first.
+    # The request may list several hardware requirements in order of preference (fallbacks). That preference outranks
+    # speed, so choose the requirement first.
     fallback = None
     if request.options.fallbacks:
         fallback = await ClaimSearch(node_client, request).place_task(lambda decision, _: chosen_fallback(decision))
 
+    # Try the modes, fastest first. Running on CPUs is what remains, and needs no restriction.
     for speed in (Speed.GPU, Speed.OFFLOAD):
         restricted_request = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
         search = ClaimSearch(node_client, restricted_request.with_single_requirement(fallback))
         if await search.place_task(request_fits) or await fits_after_refresh(search):
-            # Leave a single claim that cannot wait unrestricted, so that it can still run slowly if a node refuses it.
+            # A request for one claim that cannot queue gets no minimum speed. If the GPU node refuses it, running
+            # slowly is better than failing.
             return restricted_request if waits or request.copies > 1 else request
     return request
 
@@ -78,7 +81,7 @@ def _has_room_for_all_claims(request: ReserveRequest, decision: Decision, view: 
     return request.shape.fits_in(capacity_now(decision, request.copies, {}))
 
 
-def _nodes_that_may_only_look_full(
+def _full_nodes_to_recheck_for_free_capacity(
     request: ReserveRequest, already_asked_ids: set[str], decision: Decision, view: View
 ) -> list[NodeRecord]:
     """Returns suitable nodes to ask for fresh data, because they may have more room than gossip shows."""

@@ -76,14 +76,15 @@ _Result = TypeVar("_Result")
 
 
 class NodeSuspected(TryAgain):
-    """Raised when the agent stops waiting for a node's answer, because gossip suspects that the node has failed.
+    """Raised to fail over early: a node has not answered a claim request, and gossip suspects that the node is down.
 
-    The agent does so only if another node could take the request. The request to the suspected node is withdrawn in the
-    background. If no other node grants the request, the suspected node is asked again, because it may only have paused.
+    The request to that node is withdrawn in the background, and other nodes are tried. If they all refuse, the
+    suspected node is asked again, because it may only have paused.
 
-    These requests always wait for the full timeout instead:
+    These requests never fail over early, and wait for the full timeout:
 
-    - requests for several claims at once;
+    - requests that no other node could take;
+    - gang requests;
     - requests that the option `key` ties to one node;
     - requests that have reached the front of a wait queue.
     """
@@ -106,9 +107,9 @@ class NodeClient:
         self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The amounts that this agent has requested and has no answer for yet, by node id and resource name."""
 
-        # Overload protection: new requests are paused and calls are queued, so that leases are still renewed in time.
+        # Backpressure. Lease renewals must not be late, so under overload the agent delays new requests for resources.
         self.overloaded_until: float = -math.inf
-        """Until this time, all new requests wait, because this agent is late in renewing the leases of its claims."""
+        """The time until which all new requests are delayed. It is set when this agent's lease renewals run late."""
         self.node_overloaded_until: dict[str, float] = {}
         """By node id, the time until which new requests for that node wait, because it answers renewals too slowly."""
         self._node_call_queues: WeakValueDictionary[str, NodeCallQueue] = WeakValueDictionary()
@@ -195,18 +196,20 @@ class NodeClient:
     ) -> list[Answer] | str:
         """Asks `part.node` for one claim for each id. Returns the claims, or a text that says why none was granted.
 
-        Raises TryAgain if the node does not answer. If `hold` is true, the claims are tentative until they are renewed.
-        If `skips_suspect` is true, the call is abandoned as soon as gossip suspects that the node has failed.
+        Raises TryAgain if the node does not answer.
+
+        With `hold`, the node grants the claims tentatively, as in the first phase of a two-phase commit. With
+        `skips_suspect`, the call is abandoned as soon as gossip suspects that the node is down.
         """
         node_id = part.node.node_id
-        # 1. If the node is overloaded, pause so that it can catch up with its lease renewals. A request for one
-        # specific node skips the pause, because it has already paused before it started. So does a request from the
-        # wait queue (`ticket`), because it could lose the capacity that the node has just offered.
+        # 1. Backpressure: if the node is overloaded, pause so that it can catch up with its lease renewals. Two kinds
+        # of request skip the pause. A request for one specific node has already paused before it started. A request
+        # from the wait queue (`ticket`) could lose the capacity that the node has just offered.
         may_pause = request.named_node is None and not request.ticket
-        if may_pause and not await self._wait_for_node_to_catch_up(node_id):
+        if may_pause and not await self._wait_while_node_is_overloaded(node_id):
             return "the node is overloaded, and the renewals of its claims are behind"
 
-        # 2. Build the arguments. `generation` tells one run of the node's agent from the next.
+        # 2. Build the arguments of the `claim` call. `generation` changes whenever the node's agent restarts.
         arguments = {**self.build_resource_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
         arguments["generation"] = part.node.generation
         if hold:
@@ -249,7 +252,7 @@ class NodeClient:
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(claim_ids) else "its answer has the wrong number of claims"
 
-    async def _wait_for_node_to_catch_up(self, node_id: str) -> bool:
+    async def _wait_while_node_is_overloaded(self, node_id: str) -> bool:
         """Waits briefly if a node is behind with its lease renewals. Returns False if the node has not caught up."""
         if self.node_overloaded_until.get(node_id, -math.inf) <= trio.current_time():
             return True
@@ -262,11 +265,12 @@ class NodeClient:
     async def update_wait_queue_entry(
         self, request: ReserveRequest, part: CopiesOnNode, summary: WaitGroupSummary | None
     ) -> TicketStatus:
-        """Creates or renews a ticket: the entry for a set of identical requests in the wait queue of `part.node`.
+        """Creates or renews a request's entry (its "ticket") in the wait queue of `part.node`, and returns its status.
 
-        `summary` describes the waiting requests. If it is None, the ticket is withdrawn instead. Returns the ticket's
-        status, which includes its position in the queue. Raises the node's error, or TryAgain if the node does not
-        answer.
+        `summary` tells the node how many requests share the entry, and how long they have waited. If `summary` is None,
+        the entry is removed instead.
+
+        Raises the node's error, or TryAgain if the node does not answer.
         """
         node = part.node
         # Send only the claim options that apply to a ticket, and that the node's release of shoal understands.
@@ -342,7 +346,10 @@ class NodeClient:
 
     @contextlib.asynccontextmanager
     async def release_on_failure(self, caller: Caller) -> AsyncGenerator[list[Answer]]:
-        """Yields a list for granted claims, and releases the claims in it if the block is cancelled or raises."""
+        """A context manager that keeps claims from leaking if the `with` block raises or is cancelled.
+
+        The block adds its claims to the yielded list. After a failure, the claims in the list are released.
+        """
         claims: list[Answer] = []
         try:
             yield claims
@@ -357,8 +364,10 @@ class NodeClient:
     async def refresh_nodes(self, nodes: Iterable[NodeRecord], since_round: int | None = None) -> RefreshResult:
         """Asks these nodes for their current claims, because this agent's gossiped data on them may be stale.
 
-        Concurrent requests share such calls, in numbered batches. The answers of batch `since_round` and later are
-        reused. By default, only batches that begin after this call count. Nodes that run shoal 0.1 are skipped.
+        Concurrent requests coalesce such calls into numbered batches. `since_round` is the oldest batch whose answers
+        are fresh enough to reuse. The default is the next batch to begin.
+
+        Nodes that run shoal 0.1 are skipped.
         """
         refreshable_nodes = [node for node in nodes if not node.is_basic]
         if since_round is None:

@@ -36,12 +36,12 @@ _EARLY_RENEWAL_FRACTION = 0.25
 # The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
 # claims accumulate during that wait, and are then renewed together in one call.
 _FIRST_RENEWAL_DELAY_SECONDS = 0.5
-# A renewal call that gets no answer counts towards the limit on concurrent calls to its node for at least this many
-# seconds. This limits the rate of retries to a node that is down.
+# Minimum duration in seconds of a lease renewal call that gets no answer. A call that fails sooner sleeps for the rest
+# of this time, which limits the rate of retries to a node that is down.
 _MIN_FAILED_CALL_SECONDS = 0.1
-# A node counts as overloaded if it answers, but a renewal had to queue for this many seconds before it was sent.
+# Queueing delay in seconds of a lease renewal, above which the node that receives the renewals counts as overloaded.
 _NODE_BEHIND_SECONDS = 0.5
-# This agent counts as overloaded if the renewal timer fires this many seconds late.
+# Event loop lag in seconds, measured on the timer for lease renewals, above which this agent counts as overloaded.
 _AGENT_BEHIND_SECONDS = 0.5
 # Seconds for which new requests are paused after a node or this agent was found to be overloaded.
 _OVERLOAD_PAUSE_SECONDS = 0.5
@@ -63,7 +63,7 @@ class ScheduledLease:
     sent_at: float = -math.inf
     """The time at which the agent sent the latest successful request to grant or renew the lease."""
     is_signalled: bool = False
-    """True if the node has signalled that the claim has changed, so that the lease must be renewed at once."""
+    """A flag that makes the next renewal urgent. It is set when the node reports a change, such as a cancellation."""
     earliest_at: float = math.inf
     """The time from which the next renewal may be sent early, to share a call with other renewals."""
     due_at: float = math.inf
@@ -97,7 +97,7 @@ class NodeRenewals:
         self._sleep = trio.CancelScope()
         """The cancel scope in which the renewal task sleeps. Its deadline is the time at which a renewal is due."""
         self._queued_call: trio.Event | None = None
-        """While a renewal call is queued behind other calls to the node, the event that lets that call start."""
+        """The event that lets the next renewal call start, while that call waits for the node's concurrency limit."""
         self._calls_in_progress = 0
 
     def schedule_renewal(self, lease: ScheduledLease, delay_s: float) -> None:
@@ -155,8 +155,8 @@ class NodeRenewals:
                 await self._queued_call.wait()
                 self._queued_call = None
                 if due_leases := self._due_leases():
-                    # The call now counts towards the limit on concurrent calls. Hand `call_slot` to the task that makes
-                    # the call, which closes it when the call has ended.
+                    # Send the renewals in a background task. `pop_all` passes the acquired concurrency slot to that
+                    # task, which releases the slot when the call has ended.
                     self._start_renewal_call(due_leases, call_slot.pop_all())
         self._is_running = False
 
@@ -191,8 +191,8 @@ class NodeRenewals:
     ) -> None:
         """Renews `leases` at the node, and passes each answer or error to the lease's `on_result` callback.
 
-        `call_slot` counts this call towards the limit on concurrent calls to the node, until it is closed. `queued_s`
-        is how long the most overdue renewal has waited to be sent.
+        `call_slot` works like an acquired semaphore: it limits the concurrent calls to the node, and is released here.
+        `queued_s` is how long the most overdue renewal has waited to be sent.
         """
         sent_at = trio.current_time()
         outcomes: list[Answer | ShoalError] = []
@@ -248,9 +248,9 @@ class NodeRenewals:
 def _can_renew_in_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE_WITH_BATCHES):
         return False
-    # A node's GPUs may be managed by other nodes (`gpu_owners`), and a new claim may then be held on one of those. Only
-    # a single `renew` call is forwarded there; a batch is not. So send the first renewal alone. Its answer says which
-    # node holds the claim.
+    # Two agents on one machine share its GPUs, so a claim requested from one agent may be held by the other
+    # (`gpu_owners`). A single `renew` call is forwarded to the right agent, but a batch is not. So send a lease's first
+    # renewal alone, and learn the right agent from the answer.
     return not (lease.awaits_first_renewal and node.gpu_owners)
 
 

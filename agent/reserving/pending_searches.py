@@ -38,10 +38,12 @@ class PendingSearches:
         waiter: QueuedClaimRequest,
         search: Callable[[], Awaitable[ReserveOutcome | None]],
     ) -> ReserveOutcome | None:
-        """Runs `search` and returns its result, or `CANCELLED` if the request was cancelled meanwhile.
+        """Runs a request's `search` for a free node. Meanwhile, users can list the request and cancel it.
 
-        If `search` returns None, the request must join the wait queue. This method then returns without a trio
-        checkpoint, so the caller can queue the request before any other task runs.
+        Returns the result of `search`, or `CANCELLED`.
+
+        A result of None means that the request must join the wait queue. No other trio task runs between the end of the
+        search and that return, so no later request can get into the queue first.
         """
         key = request.caller.uid, request.claim_id
         outcome: ReserveOutcome | None = None

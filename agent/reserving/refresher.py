@@ -24,8 +24,8 @@ MAX_NODES_PER_SECOND = 200
 # Maximum seconds that the rate limit may delay asking nodes for their claims. If the delay would be longer, the nodes
 # are not asked.
 _MAX_RATE_LIMIT_DELAY_SECONDS = 2.0
-# How many batches of calls to nodes (rounds) are remembered, so that other requests can reuse their answers. Forgetting
-# a round is harmless: its nodes are just asked again.
+# Size of the cache of recent queries for the nodes' current claims, counted in batches of queries. Other requests reuse
+# the cached answers. A cache miss is harmless, because the nodes are just asked again.
 _MAX_ROUNDS = 64
 
 
@@ -43,9 +43,9 @@ class RefreshResult(NamedTuple):
 
 @attrs.define
 class _NodeQueryBatch:
-    """A round: a batch of nodes that are all asked for their current claims at the time `at`.
+    """A batch of nodes (a "round") that are all asked for their current claims at the time `at`.
 
-    `number` counts the rounds that began before this one. It is None until this round begins.
+    `number` is the batch's sequence number. It is None until the batch has begun.
     """
 
     nodes: dict[str, NodeRecord]
@@ -67,17 +67,19 @@ class ViewRefresher:
         self._next_round_at = 0.0
         """The earliest time at which the rate limit allows the next batch of nodes to be asked."""
         self.rounds_begun: int = 0
-        """The number of rounds (batches of calls to nodes) that have begun.
+        """A counter of the batches of queries to nodes that have begun. It serves as a logical clock.
 
-        A request reads this counter when it arrives, and later passes the value to `refresh` as `since_round`.
+        A request reads the counter on arrival, and passes the value to `refresh` as `since_round`. The request then
+        never gets an answer that is older than the request itself.
         """
 
     async def refresh(self, nodes: Sequence[NodeRecord], since_round: int) -> RefreshResult:
-        """Asks the nodes for their current claims, or reuses answers that are recent enough.
+        """Asks the nodes for their current claims. Concurrent requests are coalesced, so that they share the answers.
 
-        Nodes are asked in numbered batches (rounds), which concurrent requests share. An answer is recent enough if its
-        round has the number `since_round` or higher. The result covers whole rounds, so it may include nodes that are
-        not in `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
+        Nodes are asked in numbered batches (rounds). The answers of round `since_round` and later rounds are reused.
+        The result covers whole rounds, so it may include nodes that are not in `nodes`.
+
+        A node is skipped if the rate limit would delay the call to it for too long.
         """
         uncovered = {node.node_id: node for node in nodes}
         rounds: list[_NodeQueryBatch] = []
@@ -97,14 +99,14 @@ class ViewRefresher:
             self._rounds.append(new_round)
             self._next_round_at = new_round.at + len(uncovered) / MAX_NODES_PER_SECOND
 
-        results = [await self._query_nodes_or_share_result(shared_round) for shared_round in rounds]
+        results = [await self._query_node_batch_unless_cached(shared_round) for shared_round in rounds]
         return RefreshResult(
             answered=frozenset(node_id for result in results for node_id in result.answered),
             silent=frozenset(node_id for result in results for node_id in result.silent),
             was_stale=any(result.was_stale for result in results),
         )
 
-    async def _query_nodes_or_share_result(self, shared_round: _NodeQueryBatch) -> RefreshResult:
+    async def _query_node_batch_unless_cached(self, shared_round: _NodeQueryBatch) -> RefreshResult:
         """Returns the result of a round, a batch of calls to nodes that several requests may share.
 
         The first request that needs the result makes the calls. If that request is cancelled, the next request makes

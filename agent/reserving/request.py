@@ -50,30 +50,30 @@ class ReserveRequest:
     named_node: tuple[str, str] | None = None
     """The node that the caller asked for, if any, as (name, node id).
 
-    If a different node grants the claims on the named node's GPUs, the id is that of the granting node.
+    Another agent on the same machine may manage that node's GPUs. The id is then that of the other agent.
     """
     excludes_integrated_gpus: bool = False
     """True if the task's requirement was narrowed to exclude integrated graphics; see `discrete_gpus`."""
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
     """For each fallback (an alternative requirement), whether to avoid integrated graphics. Keyed by its position."""
     exceeded_max_times: frozenset[int] = frozenset()
-    """The maximum run times (the nodes' `max_time` settings) that this request's time limit exceeds.
+    """The `max_time` settings of nodes that are too low for this request's time limit, in seconds.
 
-    Two requests with the same set are accepted by the same nodes, even if their time limits differ. So those requests
-    can share an entry in the nodes' wait queues.
+    Suppose that some nodes allow jobs of at most 1 hour, and others 8 hours. Requests for 2 hours and for 3 hours both
+    have {3600} here. That shows that the same nodes accept both, so the two requests can share a wait queue entry.
     """
     ticket: str = ""
     """The id of the request's entry in the nodes' wait queues, or "" if the request is not queued.
 
-    Identical requests share one entry. Sending the id lets the request claim capacity that a node has offered to that
-    entry.
+    A node holds free capacity for the entry at the front of its queue. The request sends this id to claim that
+    capacity. Identical requests share one entry.
     """
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
-    """By node id, an update for the request's entry in that node's wait queue. It is sent along with the claim."""
+    """Updates to the request's wait queue entries, by node id. Each update is piggybacked on the claim call."""
     since_round: int | None = None
-    """The request may reuse data that other requests have fetched from nodes, but only data from after its arrival.
+    """The freshness bound for cached answers from nodes, as the sequence number of a batch of queries.
 
-    Such data is fetched in numbered batches. This is the number of the first batch that began after the arrival.
+    It is the number of the first batch that began after this request arrived. The request does not reuse older answers.
     """
 
     @property
@@ -167,10 +167,10 @@ class ReserveOutcome(NamedTuple):
     is_infeasible: bool = False
     is_cancelled: bool = False
     is_outdated: bool = False
-    """True if the request is out of date, and must be rebuilt before it can go on waiting.
+    """A flag that tells the calling code to build the request anew and queue it again, because the cluster has changed.
 
-    There are two causes. The node name that the caller gave may now refer to a different node. Or discrete GPUs may
-    have become available or unavailable, which changes whether the request may use integrated graphics.
+    There are two causes. The node name that the user gave may now refer to a different node. Or discrete GPUs may have
+    appeared or disappeared, which changes whether the request may use integrated graphics.
     """
 
     @property

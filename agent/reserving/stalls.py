@@ -30,8 +30,8 @@ from .search import ClaimSearch
 # Seconds between two checks for unanswered claims. A claim's waiting time is measured by counting these checks, not by
 # the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
-# A periodic check looks for claim requests that a node has not answered. After `_INITIAL_POLL_LIMIT` such checks, the
-# search gives up on that node. The limit grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
+# Timeout for a node's answer to a claim request, counted in ticks of `_POLL_SECONDS`. It starts at
+# `_INITIAL_POLL_LIMIT`. It grows up to `_MAX_POLL_LIMIT` if nodes that timed out turn out to be alive.
 _INITIAL_POLL_LIMIT = 4
 _MAX_POLL_LIMIT = 16
 # After a request has given up on this many slow nodes, it stops trying nodes one by one and joins the wait queue, which
@@ -56,21 +56,21 @@ class _WatchedSearch:
 
 
 class StalledSearchWatchdog:
-    """Watches identical requests that search at the same time, and restarts searches stuck on an unresponsive node."""
+    """Prevents head-of-line blocking among identical requests, by restarting a search that is stuck on a slow node."""
 
     def __init__(self, node_client: NodeClient) -> None:
         self._node_client = node_client
         self._request_count = 0
-        """The number of identical requests that are currently searching for a node, or waiting to search.
+        """The number of identical requests that are searching for a node, or waiting to search.
 
-        Known slow nodes are avoided only if this exceeds 1, because a request that is alone delays nobody else.
+        They must finish in FIFO order. So if there are several, one slow node can cause head-of-line blocking.
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
         self._poll_limit = _INITIAL_POLL_LIMIT
-        """The number of periodic checks after which an unanswered request for a claim counts as stalled."""
+        """The current timeout for a node's answer to a claim request, counted in ticks of `_POLL_SECONDS`."""
         self._avoided_node_ids: set[str] = set()
-        """The ids of the nodes to avoid: each left a claim unanswered, and has not answered a probe since."""
+        """The ids of the nodes that are ejected as outliers, because a claim request timed out. A probe ends that."""
 
     def set_request_count(self, count: int) -> None:
         """Records how many identical requests are in progress. Starts to watch for stalls if there are several."""
@@ -93,7 +93,8 @@ class StalledSearchWatchdog:
         while len(abandoned_ids) < _MAX_ABANDONED_NODES:
             ids_to_avoid = abandoned_ids
             if self._request_count > 1:
-                # A delay would hold up other requests, so also avoid the nodes that were slow for earlier searches.
+                # A slow node would also hold up the requests behind this one. So avoid the nodes that were slow for
+                # earlier searches too.
                 ids_to_avoid = abandoned_ids | self._avoided_node_ids
             watch = PendingClaimRequestTracker(trio.CancelScope(deadline=deadline))
             watched_request = attrs.evolve(
@@ -128,11 +129,11 @@ class StalledSearchWatchdog:
         while self._request_count:
             await trio.sleep(_POLL_SECONDS)
             stalled_searches = self._mark_stalled_searches()
-            if stalled_searches and await self._should_abandon_nodes(stalled_searches):
+            if stalled_searches and await self._should_stop_waiting_for_slow_nodes(stalled_searches):
                 for search in stalled_searches:
                     # Check again, because the node may have answered during the `await` above.
                     if search.watch.is_stalled:
-                        self._abandon_node(search)
+                        self._cancel_search_and_eject_slow_node(search)
         self._is_polling = False
 
     def _mark_stalled_searches(self) -> list[_WatchedSearch]:
@@ -148,7 +149,7 @@ class StalledSearchWatchdog:
             watch.is_stalled = watch.unanswered_checks >= self._poll_limit or watch.node_id in self._avoided_node_ids
         return [search for search in awaiting_answer if search.watch.is_stalled]
 
-    async def _should_abandon_nodes(self, stalled_searches: list[_WatchedSearch]) -> bool:
+    async def _should_stop_waiting_for_slow_nodes(self, stalled_searches: list[_WatchedSearch]) -> bool:
         """Returns True if the stalled searches should stop waiting for their slow nodes.
 
         The searches should stop if another node looks free. They should also stop if no node at all looks free, because
@@ -176,7 +177,7 @@ class StalledSearchWatchdog:
             # Ignore the error here, because the request's own search will report it to the caller.
             return False
 
-    def _abandon_node(self, search: _WatchedSearch) -> None:
+    def _cancel_search_and_eject_slow_node(self, search: _WatchedSearch) -> None:
         """Cancels a search that is stuck on a slow node, and makes later searches avoid that node for a while."""
         node_id = search.watch.node_id
         search.abandoned_node_ids.add(node_id)
@@ -187,10 +188,11 @@ class StalledSearchWatchdog:
 
     @trio.lowlevel.enable_ki_protection
     async def _avoid_node_until_responsive(self, node_id: str, poll_limit: int) -> None:
-        """Probes a slow node until it answers or the retries run out, and then lets searches use the node again.
+        """Probes a node that was ejected for being slow, and lets searches use the node again once it answers.
 
-        Also doubles the time for which searches wait for a node, up to a maximum, because the node may just be far
-        away.
+        The ejection also ends if the retries run out.
+
+        The node may just be far away. So this also doubles the timeout for the nodes' answers, up to a maximum.
         """
         await retry_until_answered(partial(self._node_client.probe_node, node_id))
         self._avoided_node_ids.remove(node_id)

@@ -23,21 +23,24 @@ class StartEstimate(NamedTuple):
     hint: str = ""
     """Advice for the user on how the request could start sooner."""
     is_swap: bool = False
-    """True if the request is blocked only by workers that were started on demand, which their node may evict."""
+    """True if the request is blocked only by scale-to-zero workers, which their node may evict to make room."""
     eviction: str = ""
     """The node's message about the workers that it will evict for this request, if no other capacity frees up."""
     behind: str = ""
-    """Text that names the jobs that block this request, and the node on which they run.
+    """Text for the user that names the jobs that block this request, and the node on which they run.
 
-    It is set only if the request is for a worker that is started on demand.
+    It is set only if the request is for a worker of a service that is waking up from scale-to-zero.
     """
 
     @classmethod
     def from_tickets(cls, tickets: Sequence[NodeWaitQueueEntry], layout: Layout, now: float) -> StartEstimate | None:
-        """Returns the estimated start of the oldest request in a set of identical waiting requests.
+        """Estimates when a waiting request will start, by combining the predictions of the nodes at which it queues.
 
-        `tickets` are the requests' entries in the nodes' wait queues, with each node's latest answer. `layout` gives
-        the number of claims reserved on each node, by node id. Returns None if the answers allow no estimate.
+        `tickets` holds the latest answer from each node's wait queue. `layout` is the request's backfill reservation,
+        as the number of claims by node id. If identical requests share the queue entries, the estimate is for the
+        oldest request.
+
+        Returns None if the answers allow no estimate.
         """
         estimates_by_node = {
             ticket.node_id: cls(ahead=ticket.status.ahead, free_in=max(0.0, ticket.latest_start_time - now))
@@ -46,8 +49,8 @@ class StartEstimate(NamedTuple):
         }
         evicting_status = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
         if not (layout and estimates_by_node):
-            # No start time is known. But a node may be about to evict a worker for this request, which predicted times
-            # do not cover. If so, report the eviction without a time.
+            # No node has predicted a usable start time. Predictions do not cover evictions, so a node may still be
+            # about to evict a worker for this request. If so, report the eviction without a time.
             if evicting_status is None:
                 return None
             return cls(evicting_status.ahead, math.inf, eviction=evicting_status.reason)

@@ -10,8 +10,8 @@ from itertools import islice
 
 import attrs
 
-# When a request is granted and its caller has more tasks to request, the caller's place in the wait queue is kept for
-# this many seconds. Capacity that nodes offer during that time stays unused.
+# Seconds for which a job array keeps its place in the wait queue between two tasks. The array requests its next task
+# only after the previous task was granted. Capacity that nodes offer during this gap stays unused.
 _PLACEHOLDER_SECONDS = 0.5
 
 
@@ -32,10 +32,10 @@ class QueuedClaimRequest:
 
 
 class WaiterList:
-    """Identical requests that wait together, sharing one entry in each node's wait queue.
+    """A FIFO list of one user's waiting requests for the same resources. They share one entry in each node's queue.
 
-    A caller with many tasks, such as a job queue, sends its next request only after the previous request was granted.
-    In between, a placeholder request keeps that caller's place in the nodes' wait queues.
+    A job array requests its next task only after the previous task was granted. In between, a placeholder request keeps
+    the array's place in the nodes' wait queues.
     """
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class WaiterList:
         self._tasks += waiter.tasks
         if self._cached_shortest_limit is not None:
             self._cached_shortest_limit = min(self._cached_shortest_limit, waiter.limit)
-        # A placeholder keeps the queue position of a caller that is about to request its next task. Drop the
+        # A placeholder keeps a job array's place in the queue until the array requests its next task. Drop the
         # placeholder if the new request appears to be that next task.
         if waiter.tasks > 1 or (self._placeholder is not None and self._placeholder.tasks == 1):
             self.expire_placeholder(math.inf)
@@ -92,7 +92,10 @@ class WaiterList:
                 self._cached_shortest_limit = None
 
     def keep_place_for_next_task(self, granted_waiter: QueuedClaimRequest, now: float) -> None:
-        """Briefly keeps the queue position of a granted request's caller, if that caller has more tasks to request."""
+        """Adds a short-lived placeholder, so that a job array keeps its place in the queue after one task was granted.
+
+        Does nothing if that was the last task.
+        """
         if granted_waiter.tasks > 1:
             self._placeholder = attrs.evolve(granted_waiter, since=now, tasks=granted_waiter.tasks - 1)
             self.placeholder_expires_at = now + _PLACEHOLDER_SECONDS

@@ -55,18 +55,18 @@ def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
 def join_waiters_with_queue_entries(
     tickets: Iterable[Answer], waiters: Iterable[Answer], reporting_agents: Collection[str]
 ) -> list[Answer]:
-    """Returns the listing rows in `waiters`, each extended with the nodes at which its request waits.
+    """Builds a listing of waiting requests, by joining each request with the nodes at which it is queued.
 
-    Those nodes are taken from `tickets`, the entries in the nodes' wait queues. `reporting_agents` names the agents
-    that have supplied `waiters`. Requests from any other agent are listed too, with rows built from their wait queue
-    entries.
+    `waiters` comes from the agents that made the requests, and `tickets` comes from the nodes' wait queues.
+    `reporting_agents` names the agents that have supplied their requests. For any other agent, the rows are built from
+    `tickets` alone.
     """
     # Merge the entries that the same requests have at different nodes into one row, which lists all those nodes.
     ticket_rows = ({"job": None, "count": 1, **ticket} for ticket in tickets)
-    merged_tickets = _merge_rows(ticket_rows, _wait_group_key, merge_fields=lambda _first, _row: {})
-    nodes_by_key = {_wait_group_key(ticket): ticket["nodes"] for ticket in merged_tickets}
+    merged_tickets = _merge_rows(ticket_rows, _wait_queue_entry_key, merge_fields=lambda _first, _row: {})
+    nodes_by_key = {_wait_queue_entry_key(ticket): ticket["nodes"] for ticket in merged_tickets}
 
-    rows = [waiter | {"nodes": nodes_by_key.get(_wait_group_key(waiter), [])} for waiter in waiters]
+    rows = [waiter | {"nodes": nodes_by_key.get(_wait_queue_entry_key(waiter), [])} for waiter in waiters]
     # `holder_name` is the name of the agent that made the request.
     rows += (ticket for ticket in merged_tickets if ticket["holder_name"] not in reporting_agents)
     # Agents older than shoal 0.4 send no start estimate, so fill in empty fields.
@@ -93,7 +93,7 @@ def _sort_by_longest_wait(rows: Iterable[Answer]) -> list[Answer]:
     return sorted(rows, key=lambda row: -row["waited_s"])
 
 
-def _wait_group_key(row: Answer) -> object:
+def _wait_queue_entry_key(row: Answer) -> object:
     """Returns a key that identifies the wait queue entry of the request in `row`.
 
     Identical requests share an entry, and so have the same key. Agents older than shoal 0.3 queue each request
