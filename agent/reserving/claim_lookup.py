@@ -144,24 +144,27 @@ async def find_claims(
         Refused: the id is ambiguous.
         TryAgain: nothing was found, but a node that may have claims did not answer.
     """
+    # 1. Collect the candidates. A node also reports whether a claim with exactly this id has ended there.
     replies = await call_nodes(node_client, nodes, "claims", caller, claim_id=wanted_id)
     claims = [claim for answer in replies.answers for claim in answer["claims"]]
     waiters = [waiter for answer in replies.answers for waiter in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in replies.answers)
 
-    # Match the whole id first, and then try it as an abbreviation. But if a claim with exactly this id has ended, the
-    # caller probably means that claim. Do not return a claim with a longer id then, and do not give a program another
-    # user's claim on another node.
+    # 2. Match the whole id. If Alice's claim `train` has ended, her program probably means that ended claim, and must
+    # not get Bob's claim `train` on another node instead.
     entries = claims + waiters
     ignores_remote_other_users = has_ended and match_mode is IdMatchMode.OF_PROGRAM
     matches = _select_best_id_matches(
         node_client.agent, caller, entries, wanted_id, ignores_remote_other_users=ignores_remote_other_users
     )
+
+    # 3. If the id is unknown, try it as a prefix. The id of an ended claim is not unknown, so it is never expanded.
     if not matches and not has_ended:
         matches = [entry for entry in entries if _claim_id_matches_prefix(entry, wanted_id, match_mode)]
     matching_claims = [match for match in matches if match in claims]
     _raise_if_id_is_ambiguous(wanted_id, matches, matching_claims)
 
+    # 4. Do not report "not found" if the claim may be on a node that did not answer.
     unanswered_names = _unanswered_nodes_that_may_have_claims(nodes, replies)
     if unanswered_names and not matches and not has_ended:
         raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(unanswered_names)} did not answer")
