@@ -106,11 +106,13 @@ def _close_inherited_socket(sock: socket.socket, original_stat: os.stat_result) 
 
 
 def _clean_up_after_fork() -> None:
-    """Closes the registered sockets and descriptors in a forked child, and then calls the registered callbacks.
+    """Closes the agent's sockets and descriptors in a forked child, and then calls the registered callbacks.
 
-    This does not affect the parent, because a file or socket stays open until its last descriptor is closed. Nothing is
-    unlinked, and nothing is removed from the parent's epoll set, which the child shares.
+    A child would otherwise keep the agent's ports and locks alive. Closing them does not affect the parent, because a
+    file or socket stays open until its last descriptor is closed. Nothing is unlinked, and nothing is removed from the
+    parent's epoll set, which the child shares.
     """
+    # Spare the descriptors that the forking thread has asked to pass on to this child.
     descriptors_to_keep = _inherited_descriptors.get(_thread.get_ident(), ())
     _inherited_descriptors.clear()
     for sock, original_stat in list(_sockets_to_close.items()):

@@ -106,7 +106,7 @@ class ClusterLog:
     def log_membership_change(
         self, kind: ChangeKind, previous_record: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]
     ) -> None:
-        """Logs a change of a node's membership state or address.
+        """Writes a log line, such as `node.joined` or `node.failed`, for a change of a node's SWIM state or address.
 
         `accusers` are the names of the nodes that suspect the changed node because their probes failed.
         """
@@ -171,13 +171,14 @@ class ClusterLog:
     def log_record_changes(
         self, previous: NodeRecord | None, record: NodeRecord, label_sources: Mapping[str, LabelSource]
     ) -> None:
-        """Logs changes of a node's scheduling state (cordon, drain, weight), reachability and labels.
+        """Compares a node's old and new record, and logs changes of its cordon, drain, weight, reachability and labels.
 
         `label_sources` says who set each operator-defined label, including labels that have just been removed.
         """
         changed_keys = changed_label_keys(previous, record)
-        # After a node restarts, its cordon state and reachability are reset until gossip delivers them again. To avoid
-        # logging that reset as a change, compare a restarted node, like a new node, with an empty record.
+        # When a node's agent restarts (its `generation` changes), its cordon state and reachability are reset until
+        # gossip delivers them again. To avoid logging that reset as a change, compare a restarted node, like a new
+        # node, with an empty record.
         if previous is None or previous.generation != record.generation:
             previous = NodeRecord(node_id="")
 

@@ -56,11 +56,13 @@ class PeerRow:
 
 
 def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
-    """Returns the stored entry of a former cluster member, updated for the time that has passed until `now`.
+    """Returns the stored entry of a machine that gossip no longer lists, updated for the time `now`.
 
-    The machine is expected back for `row.wait_s` seconds after it disappeared. Once that time is over, `wait_s` becomes
-    0 in the result. `reap_after` is the number of seconds for which gossip still lists a dead or departed member; the
-    default is a day.
+    An absent machine is expected back for `wait_s` seconds after `since`. Meanwhile it may be reported as missing, and
+    may delay a key rotation. `wait_s` becomes 0 when the agent stops expecting it.
+
+    `tombstone` is gossip's record of the removed member, if any. `reap_after` is the number of seconds for which gossip
+    still lists a dead or departed member; the default is a day.
     """
     if not row.wait_s:
         return row
@@ -71,7 +73,8 @@ def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int,
         since = now
 
     if tombstone is not None and tombstone.is_reaped:
-        # Gossip removed (reaped) this machine from its member list, because the machine died or left over a day ago.
+        # The usual case: gossip removed (reaped) the machine, because it died or left over a day ago. Stop expecting a
+        # machine that left on purpose. Expect a dead machine for a week from its death.
         if tombstone.state is State.LEFT:
             wait_s = 0
         elif state is not PeerState.LONG_DEAD:
@@ -79,14 +82,15 @@ def refresh_absent_peer_row(row: PeerRow, tombstone: Tombstone | None, now: int,
             since = now - int(tombstone.age)
             wait_s = ABSENCE_WAIT_SECONDS
     elif was_last_seen_alive:
-        # The peer was last seen alive, yet gossip no longer lists it. This happens after this agent was suspended for a
-        # long time. Stop expecting the peer back, because an operator may have removed it from the cluster meanwhile.
+        # This agent was suspended for a long time, and did not see the peer go. An operator may have removed the peer
+        # from the cluster meanwhile, so stop expecting it back.
         wait_s = 0
     elif state is PeerState.DEAD and now - since >= reap_after:
         # This agent was suspended for a long time, and gossip then discarded the dead peer. So only the stored time of
         # death shows that the peer has been dead for long.
         state = PeerState.LONG_DEAD
 
+    # Stop expecting the machine once its time is up.
     if now - since >= wait_s:
         wait_s = 0
     return attrs.evolve(row, state=state, since=since, wait_s=wait_s, is_member=False)

@@ -70,7 +70,10 @@ class AbsentPeerSearch:
             await self._own_address_changed.wait()
 
     async def _search_until_address_changes(self, own_address: str) -> None:
-        """Pings absent peers in rounds, with exponential backoff, until this agent's own address changes."""
+        """Pings former members in rounds, with exponential backoff, so that a split cluster can merge again.
+
+        Returns once this agent's own address has changed. The caller then starts over with a short pause.
+        """
         pause = _FIRST_PAUSE_SECONDS
         rounds_alone = 0
         while not self._own_address_changed.is_set():
@@ -79,11 +82,12 @@ class AbsentPeerSearch:
             self._maybe_ping_last_known_addresses(absent_peers, own_address, alive_addresses)
 
             # If this machine and a peer have both changed their addresses, only a DNS lookup can bring them together.
-            # So while this node is alone, also ping by host name, in rounds 1, 2, 4, 8 and so on. Do this only for
-            # peers that knew this agent at an earlier address (`met_at`).
+            # So while this node is alone, also ping by host name, in rounds 1, 2, 4, 8 and so on.
             rounds_alone = 0 if alive_addresses else rounds_alone + 1
             is_power_of_two = rounds_alone.bit_count() == 1
             if is_power_of_two:
+                # Skip the peers that can find this agent themselves, because the address at which they know it
+                # (`met_at`) is still valid. Also skip those for which that address is unknown.
                 await self._ping_by_hostname(
                     [(row, address) for row, address in absent_peers if row.met_at not in {"", own_address}]
                 )

@@ -61,7 +61,9 @@ class SavedWorkers:
     def save(self, view: View, now: float) -> None:
         """Saves the list of workers that run on other nodes, so that this agent still knows them after its restart.
 
-        At most `_MAX_NODES` nodes are included. An error in writing the file is ignored.
+        At most `_MAX_NODES` nodes are included. An error in writing the file is ignored. The file contains:
+
+            {"boot": BOOT_ID, "at": UNIX_TIME, "nodes": [[NODE_ID, NODE_NAME, HEX_ENCODED_WORKERS], ...]}
         """
         if self._state is None:
             return
@@ -80,7 +82,12 @@ class SavedWorkers:
         return self._clock.unix() + self._clock.wall_step
 
     def _parse_saved_nodes(self, file_content: Any) -> dict[bytes, NodeRecord]:
-        """Returns the nodes in the saved file by node id, or {} if the file is too old or predates a reboot."""
+        """Parses the list of other nodes' workers that this agent saved before its restart. Returns records by node id.
+
+        Returns {} if the file is too old or predates a reboot. The file contains:
+
+            {"boot": BOOT_ID, "at": UNIX_TIME, "nodes": [[NODE_ID, NODE_NAME, HEX_ENCODED_WORKERS], ...]}
+        """
         has_rebooted = file_content["boot"] != self._clock.boot
         if has_rebooted or abs(self._current_wall_clock_time() - file_content["at"]) > _MAX_FILE_AGE_SECONDS:
             return {}

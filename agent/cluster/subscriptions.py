@@ -180,10 +180,13 @@ class Subscription:
         self._ready.set()
 
     def _enqueue_and_merge(self, event: NodeEvent) -> None:
-        """Queues an event, merging it with a queued event of the same node and kind where that is allowed.
+        """Queues a change event for this subscriber, and coalesces events so that a slow subscriber needs little
+        memory.
 
-        If the queue is full, drops all queued events and records the loss.
+        For example, two queued "claims" events of one node become one event. If the queue is full anyway, all its
+        events are dropped, and the subscriber must read a new snapshot.
         """
+        # Load measurements (vitals) have a queue of their own, which keeps only the latest event of each node.
         if event.kind == VITALS:
             self._vitals_by_node[event.node_id] = event
             return
@@ -193,8 +196,7 @@ class Subscription:
         # unique sequence number (`revision`) as the key.
         queue_key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
         replaced_event = self._queue.pop(queue_key, None)
-        # The new event replaces the older event, so it must also list the labels or runtimes that the older event
-        # reported as changed.
+        # Carry over the replaced event's list of changed labels or workers, so that no change goes unreported.
         if replaced_event is not None and replaced_event.keys:
             event = attrs.evolve(event, keys=tuple(sorted({*replaced_event.keys, *event.keys})))
         if len(self._queue) >= self._limit:

@@ -187,7 +187,10 @@ def _read_config_text(path: Path) -> str:
 def read_environment_settings(
     environ: Mapping[str, str], sections: Container[str]
 ) -> tuple[list[RawSetting], list[str]]:
-    """Returns the settings in `SHOAL_<SECTION>_<KEY>` variables, and the names of unrecognised `SHOAL_*` variables."""
+    """Returns the settings in environment variables, and the names of unrecognised `SHOAL_*` variables.
+
+    For example, `SHOAL_GOSSIP_KEY_FILE` sets the key `key_file` in the section `[gossip]`.
+    """
     settings: list[RawSetting] = []
     unknown_names: list[str] = []
     for variable in sorted(environ):

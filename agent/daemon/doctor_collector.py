@@ -42,10 +42,10 @@ _SECTION_NAME_BY_KIND = {kind.value: kind.name.lower() for kind in SectionKind}
 
 
 async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
-    """Returns all facts that `shoal doctor` checks.
+    """Gathers the evidence for the diagnostic command `shoal doctor`, whose checks do no I/O themselves.
 
-    Probes the peers, resolves the seed addresses and tests the disk and GPUs concurrently. Then adds what the agent
-    already knows.
+    Concurrently probes the peers, resolves the seeds, and tests the disk and GPUs. Then adds what the agent already
+    knows.
     """
     node = parts.node
     peers = {m.node_id: m for m in node.members() if m.state.is_living and m.node_id != node.identity.node_id}
@@ -56,15 +56,17 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
     @trio.lowlevel.enable_ki_protection
     async def check_seeds_and_absent_nodes() -> None:
         seeds, check_results["unresolved"] = await resolve_seeds(config.gossip.seeds)
+        # If gossip is bound to loopback, note the seeds that it cannot reach.
         if not is_non_loopback(config.gossip.bind):
             check_results["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
-        # Try to connect to the absent nodes even if this node has live peers. A group of nodes that missed a change of
-        # the encryption key still see each other, although they are cut off from the rest of the cluster.
+        # Find missing nodes that accept TCP connections but do not gossip, and so probably have another encryption key.
+        # Do this even if this node has live peers, because nodes that missed a key rotation still see each other.
         absent_addresses = _list_missing_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
         check_results["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent_addresses))
 
     @trio.lowlevel.enable_ki_protection
     async def find_undelivered_gossip_sections() -> None:
+        # Find the kinds of data, such as claims, that a peer has published but that do not arrive here.
         for node_id, kind in await wait_for_missing_peer_data(parts.driver, peers):
             missing_sections_by_peer.setdefault(node_id, []).append(_SECTION_NAME_BY_KIND.get(kind, f"section {kind}"))
 
@@ -79,6 +81,7 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
             nursery.start_soon(_scan_gpus_and_record_timeout, parts, check_results)
         probe_results = await probe_peers(parts.driver, peers)
 
+    # Read the CPU and memory limits that systemd and the kernel impose on this agent.
     if config.detect.enabled:
         limits = await trio.to_thread.run_sync(find_unit_limits, parts.own_record.record.labels, abandon_on_cancel=True)
         check_results["unit_limits"] = tuple(limits)
@@ -122,7 +125,10 @@ async def _scan_gpus_and_record_timeout(parts: AgentParts, facts: dict[str, Any]
 
 
 def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
-    """Returns the facts for `shoal doctor` that the agent already has, without contacting other nodes."""
+    """Copies the agent's current state into a `DoctorFacts`, the input of the checks of `shoal doctor`.
+
+    Contacts no other node. The caller adds the results of the network and hardware tests.
+    """
     gossip = config.gossip
     node = parts.node
     state = parts.state
@@ -132,6 +138,7 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         peer_clock_offsets=_clock_offsets_by_peer_name(parts),
         name=parts.name,
         version=__version__,
+        # This node's address, and whether gossip works.
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
         loopback=not is_non_loopback(bound),
         no_address_reason=parts.address_watcher.no_address_reason,
@@ -142,9 +149,11 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         isolated=node.isolated,
         unreachable=explain_why_node_is_unreachable(node),
         joined=node.joined,
+        # The state directory and the disk.
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
         full_disk_reason=parts.disk_reserve.cordon_reason,
+        # Duplicate node ids and addresses, and nodes that are gone.
         conflicts=parts.observer.conflicts,
         shared_addresses=find_address_conflicts(parts.roster.view, parts.driver.recent_log_events),
         seeds=tuple(map(format_seed, gossip.seeds)),
@@ -153,16 +162,19 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         if parts.peers is None
         else tuple(row.name or row.address for row in parts.peers.absent_peers().values()),
         is_starting=time.monotonic() - parts.started_at < MISSED_GRACE_SECONDS,
+        # Refused packets, dead nodes and the member limit.
         refusals=tuple(latest_refusal_per_host(parts.driver.recent_log_events)),
         refused=node.refused + count_refused_packets(parts.driver.recent_log_events),
         refused_seconds=node.refused_seconds(trio.current_time() - REFUSAL_WINDOW_SECONDS),
         dead=tuple(_list_dead_nodes_with_seconds_dead(node.members(), parts.roster)),
         is_member_table_full=node.is_full,
+        # The keys that encrypt gossip.
         refused_keys=_describe_refused_key_updates(parts),
         ring=None if keys is None else keys.key_distribution(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.key_file_ids,
         exposed_keys=() if keys is None else keys.exposed_key_ids,
+        # The hardware.
         is_detection_enabled=config.detect.enabled,
         gpus=sum(not gpu.is_lost for gpu in parts.own_record.gpus),
         gpu_fault=describe_gpu_faults(parts.own_record.detected_labels, parts.claims.accounting.usage),
@@ -248,10 +260,13 @@ def _list_dead_nodes_with_seconds_dead(members: Iterable[Member], roster: Roster
 
 
 def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]]) -> dict[str, tuple[str, ...]]:
-    """Maps each gossip address that several nodes advertise to the names of those nodes.
+    """Finds gossip addresses that several nodes advertise, for `shoal doctor`.
 
-    `log_events` are gossip's recent log events, each with its Unix time.
+    Returns the node names by address, such as `{"10.0.0.2:7931": ("box1", "box2")}`. `log_events` are gossip's recent
+    log events, each with its Unix time.
     """
+    # Collect the (node id, address) pairs for which gossip has recently logged a conflict. Each log event names two
+    # nodes, in its fields "node" and "other".
     since = time.time() - REFUSAL_WINDOW_SECONDS
     conflict_reports = (
         event.fields for at, event in log_events if event.event == "node.address_conflict" and at >= since
@@ -299,6 +314,7 @@ def latest_refusal_per_host(log_events: Sequence[tuple[float, Note]]) -> Iterabl
     for at, event in reversed(log_events):
         if event.event != "packet.refused":
             continue
+        # One log event can cover several senders: `source` is "HOST:PORT", and `others` is "HOST:PORT, HOST:PORT".
         first_source = str(event.fields["source"])
         other_sources = filter(None, str(event.fields.get("others", "")).split(", "))
         for source in (first_source, *other_sources):

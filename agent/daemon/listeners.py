@@ -34,10 +34,14 @@ class ApiListeners:
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
     def create_servers(self, api: Api, config: Config) -> tuple[Server, ...]:
-        """Returns a server for each listening socket. The limits on clients apply to all these servers together."""
+        """Returns a server for each listening socket: shoal's own protocol, HTTP, and metrics.
+
+        The limits on clients apply to all these servers together, so each later server shares the limits of the first.
+        """
         servers: list[Server] = []
         if self.local is not None:
             servers.append(Server(api, self.local, config.api.group_calls))
+        # `group_calls` lists further API calls that the socket's Unix group may make. The loopback port gets none.
         for listener, group_calls in ((self.http, config.api.group_calls), (self.loopback, ())):
             if listener is not None:
                 protocol = build_http_api_protocol(api, loopback=listener is self.loopback)

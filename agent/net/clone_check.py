@@ -31,6 +31,7 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
     Asks a few peers and seeds at which address they know this id. If that is not this node's address, pings it to see
     whether the original is still running there.
     """
+    # `check` builds the requests and interprets the replies. This function does only the I/O.
     check = driver.node.clone_check()
     own_address = driver.node.address
 
@@ -48,6 +49,7 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
             # clone, and the check can stop.
             nursery.cancel_scope.cancel()
         elif listed_address is not None:
+            # The id is listed at another address. If the original still runs there, this node is the clone.
             ping_reply = await send_request(listed_address, check.ping(listed_address, trio.current_time()))
             if check.is_original(ping_reply):
                 driver.execute(driver.node.take_new_id(trio.current_time()))

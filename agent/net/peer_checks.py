@@ -64,6 +64,7 @@ async def _ping_unanswered_peers(
 
     Skips a size of ping that the peer has already answered.
     """
+    # Send the pings. Map each ping's sequence number to the peer's result, and to whether the ping is full-size.
     pending_pings: dict[int, tuple[PeerProbeResult, bool]] = {}
     for node_id, result in results.items():
         for is_full_size, has_answered in ((False, result.udp), (True, result.udp_full)):
@@ -73,6 +74,7 @@ async def _ping_unanswered_peers(
             if ping_number is not None:
                 pending_pings[ping_number] = (result, is_full_size)
 
+    # Poll for the replies until the timeout.
     deadline = trio.current_time() + timeout_s
     while pending_pings and trio.current_time() < deadline:
         await trio.sleep(_POLL_SECONDS)

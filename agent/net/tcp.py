@@ -494,9 +494,10 @@ async def _receive_frame(
     limit: int = MAX_FRAME_BYTES,
     first_bytes: bytes = b"",
 ) -> bytes:
-    """Reads one length-prefixed message, and returns its payload. Discards any bytes that were read beyond its end.
+    """Reads one message, which is a 4-byte length followed by the payload, and returns the payload.
 
-    `first_bytes` is the part that the caller has already read. `on_read` is called with the size of each read.
+    `first_bytes` is the part that the caller has already read. `on_read` is called with the size of each read. Any
+    bytes that were read beyond the message's end are discarded.
     """
     on_read(len(first_bytes))
     while len(first_bytes) < _LENGTH_PREFIX.size:

@@ -113,6 +113,7 @@ class Installer:
             commands.append(_START_STAY_UP_TARGET)
             if was_agent_only:
                 commands.append(_START_SHUTDOWN_UNIT)
+        # Add the agent's user to the group `kvm`, but only on machines that have this group.
         if _group_exists("kvm"):
             commands.append(_JOIN_KVM_GROUP)
         self._run_systemd_commands(commands)
