@@ -180,8 +180,7 @@ class Subscription:
         self._ready.set()
 
     def _enqueue_and_merge(self, event: NodeEvent) -> None:
-        """Queues a change event for this subscriber, and coalesces events so that a slow subscriber needs little
-        memory.
+        """Queues a change event for this subscriber, and coalesces events to bound the memory use.
 
         For example, two queued "claims" events of one node become one event. If the queue is full anyway, all its
         events are dropped, and the subscriber must read a new snapshot.
