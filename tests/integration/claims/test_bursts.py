@@ -177,7 +177,7 @@ async def test_waiting_client_is_notified_before_cancel_returns_even_if_the_node
             await lab.until(lambda: desk.sent("claim"))
 
         await lab.call("desk", "cancel", claim_id="second")
-        while "waiting" in (answer := stream._answers.receive_nowait()):
+        while "waiting" in (answer := stream._responses.receive_nowait()):
             pass
         assert answer["verdict"] == "cancelled"
 

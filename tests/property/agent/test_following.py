@@ -142,18 +142,18 @@ def followed(steps, call, reader, **args):
         async with trio.open_nursery() as nursery:
             link = Link(source, nursery, call, **args)
             link.open("")
-            await link.read(1, 2.0, reader.apply_message)
+            await link.read(1, 2.0, reader.take)
             for what, number in steps:
                 if what == "drop":
                     link.drop()
                     link.open(reader.token)
                 elif what == "read":
-                    await link.read(number, 2.0, reader.apply_message)
+                    await link.read(number, 2.0, reader.take)
                 elif what == "pause":
                     await trio.sleep(number)
                 else:
                     source.change(what, number)
-            await link.read(10_000, 5.0, reader.apply_message)
+            await link.read(10_000, 5.0, reader.take)
             reader.compare(source)
             link.drop()
 
