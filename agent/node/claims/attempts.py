@@ -11,9 +11,9 @@ from collections import deque
 from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, ClaimDenied
 
-# The maximum number of claim requests from other agents to remember, so that those agents can withdraw them. The limit
-# bounds memory use. Old requests do not matter, because a message that is more than 5 s late is refused anyway. If a
-# request is forgotten too early, its claim lasts until the lease expires.
+# The maximum number of claim requests from other agents whose ids this node remembers. An agent uses such an id to
+# withdraw a request that got no response.  The limit bounds memory use, and rarely matters, because a message that is
+# more than 5 s late is refused anyway. At worst, a withdrawn request's claim lasts until its lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
@@ -50,18 +50,19 @@ class ForwardedRequestTracker:
             del self._sole_attempt_by_fence[next(iter(self._sole_attempt_by_fence))]
 
     def record_claim_reuse(self, claim: Claim, attempt: str = "") -> None:
-        """Records that the request with the id `attempt` has asked for an existing claim or renewed it.
+        """Records that an existing claim was requested again or renewed. `attempt` is the random id of that request.
 
-        If a different request created the claim, two callers may now rely on the claim. From then on, withdrawing a
-        request no longer ends the claim.
+        Suppose that request A created the claim, and request B now uses it too. If A is withdrawn later, the claim must
+        survive, because B's caller relies on it.
         """
         if self._sole_attempt_by_fence.get(claim.fence) != attempt:
             self._sole_attempt_by_fence.pop(claim.fence, None)
 
     def withdraw(self, claim: Claim | None, attempt: str) -> bool:
-        """Records that the sender has withdrawn a claim request. `attempt` is the random id of that request.
+        """Records that another agent has withdrawn a claim request, for example after a timeout.
 
-        Returns True if `claim` must now end, because that request created the claim and no other request has used it.
+        `attempt` is the random id of that request. Returns True if `claim` must now be released, because only the
+        withdrawn request has used it.
         """
         self._withdrawn_attempts.append(attempt)
         return claim is not None and self._sole_attempt_by_fence.get(claim.fence) == attempt

@@ -49,13 +49,14 @@ from .worker_replacement import replacement_reason, replacement_start_time
 
 log: Log = Log("shoal.claims")
 
-# The longest pause between two checks for expired claims, so that a jump of the clock cannot delay an expiry for long.
+# The maximum seconds between two checks for expired claims. The system clock can jump forward while the checking task
+# sleeps, and this limit bounds how late an expiry is then noticed.
 _MAX_CHECK_INTERVAL_SECONDS = 5.0
 # The number of recently ended claims whose ids are stored on disk. With these ids, a restarted agent can recognise that
 # a client is retrying the release of a claim that has already ended.
 _MAX_STORED_ENDED_IDS = 32
-# Seconds between two checks of whether a job still has live processes, once the job's claim is no longer being renewed.
-# While any process of the job is alive, the claim is kept, up to its time limit.
+# The polling interval for a job whose lease is no longer being renewed. The agent checks this often whether the job
+# still has live processes. While it has, its claim is kept, up to the time limit.
 _SURVIVING_JOB_CHECK_SECONDS = 0.5
 
 
@@ -83,7 +84,7 @@ class LeaseRenewal(NamedTuple):
 
 
 @attrs.define
-class _PendingWrite:
+class _PendingClaimWrite:
     """Tracks a claim while it is being written to disk, so that the claim can be rolled back if the write fails.
 
     `last_confirmed` is the last version of the claim that was confirmed to a caller, or None for a new claim.
@@ -118,7 +119,7 @@ class ClaimManager:
 
         If `by_name` is set, fair-share scheduling identifies users by name instead of by uid and node.
         """
-        # The active claims, and the components that decide which requests to grant.
+        # Load the stored claims, and create the resource accounting and the wait queue.
         self._clock = clock
         self._machine = machine
         self._store = ClaimStore(state, clock, self._collect_state_to_store)
@@ -129,18 +130,21 @@ class ClaimManager:
         )
         self.wait_queue: WaitQueue = WaitQueue(self.ledger, self.accounting, by_name=by_name)
         self._permanent_workers = PermanentWorkersFile(state, clock)
-        # If the machine has rebooted, keep resources free so that its former workers can start again. A reboot discards
-        # all claims, so a non-empty table of claims means that only the agent has restarted.
+        # After a reboot, reserve GPUs for the workers that were running before, so that they can start again. Skip this
+        # if any claims were loaded: a reboot discards all claims, so then only the agent has restarted.
         if not len(self.ledger):
             self.wait_queue.services.keep_resources_after_reboot(self._permanent_workers.before_reboot, clock.unix())
 
-        # The state that other parts of the agent read or update.
+        # Set up the status data that other parts of the agent read or update.
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
         self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
         """The ids of the claims that have most recently ended or been denied."""
         self.paused_until: float = stored.paused_until
-        """If the claims file was lost, no claim is granted until this time, because old jobs may still be running."""
+        """The time until which this node grants no claims.
+
+        A pause follows the loss of the claims file, because the jobs of the lost claims may still be running.
+        """
         self.shutdown: MachineShutdown = MachineShutdown()
         self._started_at = clock.unix()
         self.idleness: GpuIdleTracker = GpuIdleTracker()
@@ -148,19 +152,24 @@ class ClaimManager:
         self.machine_share: SharedMachineUsage = SharedMachineUsage()
         """The resources that other agents on this machine have granted or reserved."""
 
-        # The callbacks and the channel through which this class reaches other parts of the agent.
+        # Set up the callbacks and the notification channel through which this class reports events.
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
-        """A callback that fetches the grants of other agents on this machine. It is set once such an agent is found."""
+        """A callback that asks the other agents on this machine which resources they have granted.
+
+        It is None until another agent has been found on this machine.
+        """
         self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
         self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
         self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
-        """Called with a claim's id when its work is asked to stop, and when the claim ends."""
+        """A callback that gets a claim's id when the claim's work is asked to stop, and when the claim ends."""
         self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _reasons: None
-        """Called with the workers that should be replaced, as a map from a worker's claim id to the reason."""
+        """A callback that gets the workers that should be replaced (for example on a faulty GPU), as {claim id:
+        reason}.
+        """
         self._notice_sender, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
 
-        # The records of recent claims, of running disk writes and of the background task's next wake-up.
+        # Set up the bookkeeping for recently ended claims, unfinished disk writes and the background task.
         self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._fences_reported_lost: deque[int] = deque(maxlen=MAX_CLAIMS)
@@ -169,7 +178,7 @@ class ClaimManager:
         self._stop_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         """A (claim id, reason) pair for each claim that was recently cancelled with a grace period."""
         self._attempts = ForwardedRequestTracker()
-        self._pending_writes: dict[int, _PendingWrite] = {}
+        self._pending_writes: dict[int, _PendingClaimWrite] = {}
         """The claims that are being written to disk, keyed by fencing token."""
         self._next_replacement_at = math.inf
         """The next time at which a worker comes so close to its time limit that it should be replaced."""
@@ -193,7 +202,8 @@ class ClaimManager:
             ClaimDenied: the claims cannot be granted.
             StateUnusable: the claims cannot be stored, so they are not granted.
         """
-        # Update the measurements first, including what other agents on this machine have granted.
+        # Find out what is free right now: measure the GPUs if the request needs any, and ask any other agents on this
+        # machine which resources they have granted.
         first_request = requests[0]
         if first_request.demand.gpu_count:
             await self._machine.measure_gpus()
@@ -201,7 +211,7 @@ class ClaimManager:
             await self.refresh_machine_share()
         self.refresh()
 
-        # Find the claims that an earlier try of this call has already created, and grant the remaining requests.
+        # If this call is a retry, some of its claims may exist already. Reuse those claims, and grant the others.
         try:
             self._attempts.check_not_withdrawn(first_request.attempt)
             existing_claims = [self.ledger.find_existing_claim(request) for request in requests]
@@ -223,11 +233,11 @@ class ClaimManager:
         claims = [existing or new_claims.pop(0) for existing in existing_claims]
         for claim in claims:
             self._attempts.record_claim_reuse(claim, first_request.attempt)
-        self._update_usage(self.accounting.measurement, self.now())
+        self._recompute_and_gossip_resource_usage(self.accounting.measurement, self.now())
         await self._store_claims_or_roll_back(claims, existing_claims)
 
-        # A claim from an earlier try may have ended while we were writing to disk. If so, start over, so that the
-        # caller does not get an ended claim.
+        # On a retry, a reused claim may have ended during the disk write. If so, start over, so that the caller does
+        # not get a claim that has ended.
         if any(existing is not None and not self.ledger.is_active(existing) for existing in existing_claims):
             return await self.grant_claims(requests, refusal_reason)
         return claims
@@ -241,9 +251,9 @@ class ClaimManager:
         try:
             claims = self.wait_queue.grant(requests, self.now())
         except ClaimDenied:
-            # The wait queue may have changed even though the request was denied, because the request also renews its
-            # own queue entry. So recompute who is served next.
-            self._update_queue_and_notify_waiters(self.now())
+            # Even a denied request renews its wait queue entry, which can change the queue's order. So recompute who is
+            # served next.
+            self._reschedule_wait_queue_and_notify_agents(self.now())
             raise
         for claim in claims:
             self._attempts.record_grant(claim, requests[0].attempt)
@@ -272,8 +282,8 @@ class ClaimManager:
         if renewed_claims:
             for renewed in renewed_claims:
                 self._attempts.record_claim_reuse(renewed)
-            # The first renewal confirms a tentative claim (`is_held`), which then counts towards its user's fair share.
-            # So recompute the usage and the wait queue. Later renewals change neither.
+            # A tentative claim (`is_held`) starts to count towards its user's fair share when its first renewal
+            # confirms it. That can change the order of the wait queue, so recompute the queue and the node's usage.
             if any(old.is_held for old in old_claims):
                 self.refresh()
             await self._store_claims_or_roll_back(renewed_claims, old_claims)
@@ -289,7 +299,7 @@ class ClaimManager:
             self.ledger.adopt(claim, uid)
 
     def record_published_worker(self, claim: Claim, worker: Runtime, *, is_ready: bool) -> None:
-        """Records that the worker running under `claim` was announced to the cluster, and whether it is ready."""
+        """Records the name, health and readiness of the `worker` (a long-running server) that runs under `claim`."""
         if is_ready or HEALTH in worker.labels:
             self.wait_queue.services.record_health(claim, is_healthy=is_ready)
         if self.ledger.record_worker(claim, worker.name, self.now() if is_ready else None):
@@ -297,23 +307,25 @@ class ClaimManager:
             self.refresh()
 
     def extend_if_job_running(self, claim: Claim) -> bool:
-        """Briefly extends a job's claim if any process of the job is still alive. Returns True if it was extended.
+        """Briefly extends a job's lease if any process of the job is still alive. Returns True if it was extended.
 
-        A separate process, the job's keeper, normally renews the claim. If the keeper is killed, the renewals stop, but
-        processes that the job started in other Unix sessions may still be using the claimed GPUs.
+        A monitoring process normally renews each job's lease. If that process is killed, the lease expires, although
+        daemonised children of the job may still be using the GPUs. The extension keeps those GPUs from being granted to
+        other work.
         """
         if claim.adopted_by is None or not any(claim_marks.find_pids_of_claim(claim.claim_id, claim.adopted_by)):
             return False
         self.ledger.set_lease_expiry(claim, self.now() + _SURVIVING_JOB_CHECK_SECONDS)
-        self._schedule_background_check()
+        self._schedule_background_task_wakeup()
         return True
 
     def has_orphaned_jobs(self, socket: str) -> bool:
-        """Returns True if jobs from before the agent's restart are still running, but their claims were lost.
+        """Returns True if the agent has lost its claims in a restart, while their jobs are still running.
 
-        Such jobs may still be using resources, so the node grants no claims while the result is True. The process that
-        watches a job normally notices the lost claim and kills the job, but that process may be suspended or dead. To
-        avoid blocking the node forever, the result is always False once the agent has run for `GRANT_PAUSE_SECONDS`.
+        Such orphaned jobs may still be using resources, so the node grants no claims while the result is True. A job's
+        monitoring process normally notices the loss and kills the job, but that process may be suspended or dead.
+
+        The check applies only for `GRANT_PAUSE_SECONDS` after the start, so that the node is not blocked forever.
 
         `socket` is the path of this agent's socket, which identifies the agent's jobs.
         """
@@ -352,12 +364,12 @@ class ClaimManager:
     def _announce_claim_stopping(self, claim: Claim) -> None:
         self.on_claim_ending(claim.claim_id)
         self.notify_requesting_node(claim.holder, claim.claim_id)
-        # A client that listens for stop requests regards its claim as lost once it is asked to stop. Report the loss
-        # now instead of when the claim ends, so that all clients that watch the claim agree.
+        # A client that supports a graceful stop treats the stop request as the loss of its claim. Report the loss now,
+        # before the claim ends, so that all other clients that watch the claim see the same state.
         if claim.is_graceful:
             self.report_lost_claim_once(claim.claim_id, claim.fence)
         self._store.append_changes_if_disk_is_fast()
-        self._schedule_background_check()
+        self._schedule_background_task_wakeup()
 
     async def extend_time_limit(self, extended_claim: Claim) -> None:
         """Extends a claim's time limit. `extended_claim` is a copy of the claim with the new limit."""
@@ -388,7 +400,7 @@ class ClaimManager:
             self._record_claim_end(claim, "released", reason)
             log.info("claim.released", **self._log_fields_for_ended_claim(claim))
             self._store.mark_dirty()
-            self._schedule_background_check()
+            self._schedule_background_task_wakeup()
             try:
                 # Measure the GPUs again. The last measurement still includes the memory of the released claim, which
                 # would now be counted as memory in use without a claim.
@@ -421,7 +433,7 @@ class ClaimManager:
         """
         self._attempts.check_not_withdrawn(request.attempt)
         if self.wait_queue.put_ticket(request, summary, self.now()):
-            self._schedule_background_check()
+            self._schedule_background_task_wakeup()
             self.refresh(ticket_key(request))
         return self.wait_queue.ticket_status(request, summary, self.now())
 
@@ -446,12 +458,12 @@ class ClaimManager:
         while True:
             # Sleep until the scope's deadline, which other methods make earlier when a check is needed sooner.
             self._sleep_scope = trio.CancelScope()
-            self._schedule_background_check()
+            self._schedule_background_task_wakeup()
             with self._sleep_scope:
                 await trio.sleep_forever()
 
-            # If requests are waiting, update the measurements that decide whether they fit: the state of the GPUs, and
-            # what other agents on this machine have granted.
+            # If requests are waiting, check whether resources have become free: measure the GPUs, and ask any other
+            # agents on this machine what they have granted.
             if any(ticket.request.demand.gpu_count for ticket in self.wait_queue):
                 await self._machine.measure_gpus()
             if self.wait_queue and self.machine_share.granted and self.refresh_machine_share is not None:
@@ -468,7 +480,7 @@ class ClaimManager:
             await self._store.write_snapshot_if_due()
             await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
 
-    def _schedule_background_check(self) -> None:
+    def _schedule_background_task_wakeup(self) -> None:
         """Sets the time at which the background task next wakes up, unless it is already due to wake sooner."""
         # Let the task sleep indefinitely if there are no claims, no waiting requests, and nothing to save or update.
         queue_needs_polling = self.wait_queue or self.wait_queue.services.needs_periodic_update
@@ -482,8 +494,7 @@ class ClaimManager:
         if not has_something_to_check:
             return
 
-        # Wake up when a claim must end, or a worker must be stopped or replaced, but no later than the polling
-        # interval.
+        # Wake up at the next deadline of a claim or a worker, or after the polling interval if that is sooner.
         seconds_until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
         if self.wait_queue.workers_to_stop(self.now()):
             seconds_until_due = 0.0
@@ -496,17 +507,17 @@ class ClaimManager:
         self._store.close()
 
     def refresh(self, requesting_ticket_key: TicketKey | None = None) -> None:
-        """Ends expired claims, and recomputes the resource usage and which waiting requests can be granted.
+        """Ends expired claims, recomputes the free resources, and notifies the waiting requests that can now be served.
 
-        Waiting agents are notified of changes. `requesting_ticket_key` names a wait queue entry that needs no
-        notification, because its agent is calling us right now and will get a response.
+        `requesting_ticket_key` is the wait queue entry whose agent is calling us right now, if any. That agent gets the
+        update in its response, so it is not notified.
         """
         now = self.now()
         machine = self._machine
         self._end_expired_or_lost_claims(now)
         self.idleness.observe(machine.gpus, now)
         measurement = NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share)
-        self._update_usage(measurement, now, requesting_ticket_key)
+        self._recompute_and_gossip_resource_usage(measurement, now, requesting_ticket_key)
 
     def _end_expired_or_lost_claims(self, now: float) -> bool:
         """Ends the claims that have expired or whose GPU has disappeared. Returns True if any claim has changed."""
@@ -514,23 +525,27 @@ class ClaimManager:
         revision_before = ledger.revision
 
         while (claim := ledger.first_due_claim(now)) is not None:
-            self._stop_extend_or_expire_claim(claim, now)
+            self._enforce_claim_deadline(claim, now)
 
-        # GPUs are listed by their id, which is a string. Skip the GPUs that claims of shoal 0.1 list only by index.
+        # Find the claimed GPUs that have disappeared. Claims stored by shoal 0.1 name a GPU by its index instead of its
+        # id (a string), and are not checked.
         lost_gpus = [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]
         for gpu_id in lost_gpus:
             self._end_claims_on_lost_gpu(gpu_id)
         return ledger.revision != revision_before
 
-    def _stop_extend_or_expire_claim(self, claim: Claim, now: float) -> None:
-        """Acts on a claim that has reached a deadline, such as the expiry of its lease or its time limit."""
-        # At the time limit, only ask the work to stop. The claim lasts until the end of the grace period.
+    def _enforce_claim_deadline(self, claim: Claim, now: float) -> None:
+        """Acts on a claim that has reached a deadline, so that its resources are freed once that is safe.
+
+        - If the time limit is reached and a grace period remains, the claim's work is asked to stop.
+        - If the lease has expired while the claim's job is still running, the lease is extended.
+        - In all other cases, the claim ends.
+        """
         is_in_grace_period = claim.ends_at > now
         if is_in_grace_period:
             self._announce_claim_stopping(self.ledger.mark_time_limit_reached(claim))
             return
 
-        # A job may still be using the resources although nobody renews its lease. If so, extend the lease.
         has_lease_expired = claim.expires_at <= now
         if has_lease_expired and self.extend_if_job_running(claim):
             return
@@ -545,23 +560,26 @@ class ClaimManager:
             log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
             self._record_and_announce_lost_claim(claim, "lost")
 
-    def _update_usage(
-        self, measurement: NodeMeasurement, now: float, requesting_ticket_key: TicketKey | None = None
+    def _recompute_and_gossip_resource_usage(
+        self, measurement: NodeMeasurement, now: float, entry_not_to_notify: TicketKey | None = None
     ) -> None:
-        """Updates the resource accounting and the wait queue, and publishes the usage if it has changed enough."""
+        """Recomputes which resources are free and who gets them, and gossips any significant change in usage.
+
+        `entry_not_to_notify` is the wait queue entry whose agent is calling us right now. That agent gets the update in
+        its response.
+        """
         was_recomputed = self.accounting.update(self.ledger, measurement, now)
         self.gpu_time.update(self.ledger, now)
-        self._update_queue_and_notify_waiters(now, requesting_ticket_key)
+        self._reschedule_wait_queue_and_notify_agents(now, entry_not_to_notify)
         self._report_workers_to_replace(measurement.devices, now)
 
-        # Some changes are caused by time alone, such as a worker reaching its idle timeout. Schedule a check, because
-        # no event would trigger one.
+        # Set a timer if a timeout is pending, such as a worker's idle timeout, because no event announces its expiry.
         has_deadline = min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
         if has_deadline or self.wait_queue.services.needs_periodic_update:
-            self._schedule_background_check()
+            self._schedule_background_task_wakeup()
 
-        # Collect the fields of the gossiped usage that come from the wait queue: the number of waiting callers, the
-        # amounts held by each user, the GPUs reserved for waiting requests, and the resources of workers.
+        # Collect the wait queue's statistics for gossip. `held` is each user's claimed amounts, for fair-share
+        # scheduling. `kept` lists the GPUs that are reserved for waiting requests.
         queue_fields = {
             "waiters": self.wait_queue.waiter_count,
             "held": self.wait_queue.held_amounts,
@@ -584,15 +602,20 @@ class ClaimManager:
                 self._next_replacement_at = min(self._next_replacement_at, replacement_start_time(claim))
         self.on_replacements_needed(reason_by_claim_id)
 
-    def _update_queue_and_notify_waiters(self, now: float, requesting_ticket_key: TicketKey | None = None) -> None:
-        """Updates the wait queue, and notifies the waiting nodes that may claim now or are newly blocked."""
-        for holder, _, ticket in self.wait_queue.update(now, requesting_ticket_key):
+    def _reschedule_wait_queue_and_notify_agents(
+        self, now: float, entry_not_to_notify: TicketKey | None = None
+    ) -> None:
+        """Recomputes which waiting requests can be granted, and notifies the agents that sent those requests.
+
+        An agent is also notified if its gang request has become blocked by a competing request.
+        """
+        for holder, _, ticket in self.wait_queue.update(now, entry_not_to_notify):
             self.notify_requesting_node(holder, ticket)
 
     def _record_and_announce_lost_claim(self, claim: Claim, outcome: str) -> None:
         self._record_claim_end(claim, outcome, claim.end_reason(self.now()))
         self._store.append_changes_if_disk_is_fast()
-        self._schedule_background_check()
+        self._schedule_background_task_wakeup()
         self.report_lost_claim_once(claim.claim_id, claim.fence)
         self.notify_requesting_node(claim.holder, claim.claim_id)
 
@@ -645,25 +668,25 @@ class ClaimManager:
         )
 
     async def _store_claims_or_roll_back(self, claims: Sequence[Claim], old_claims: Sequence[Claim | None]) -> None:
-        """Writes claims to disk. If the write raises or is cancelled, restores each claim's last confirmed version.
+        """Writes new or renewed claims to disk, and undoes the change if the write raises or is cancelled.
 
         `old_claims` holds the previous version of each claim, or None for a new claim.
 
-        Several tasks may be writing the same claim at once (the grant, a retried request and renewals), and they can
-        fail in any order. Only the last task to finish rolls back, because until then another task may still succeed.
+        Several tasks may be writing the same claim at once, for example a grant and its retry. If one write fails,
+        another may still succeed. So only the last task to finish rolls back.
         """
         # Register this task as a writer of each claim.
         writes = [
-            (claim, self._pending_writes.setdefault(claim.fence, _PendingWrite(old_claim)))
+            (claim, self._pending_writes.setdefault(claim.fence, _PendingClaimWrite(old_claim)))
             for claim, old_claim in zip(claims, old_claims, strict=True)
         ]
         for _, pending_write in writes:
             pending_write.writer_count += 1
 
         try:
-            self._schedule_background_check()
-            # Fail a new claim if the disk write fails, but let a renewal succeed and only log the error. If renewals
-            # failed too, one job that fills the disk would make the claims of all other jobs expire.
+            self._schedule_background_task_wakeup()
+            # If the disk write fails, deny a new claim, but let a lease renewal succeed. If renewals failed too, one
+            # job that fills the disk would make the leases of all other jobs expire.
             has_new_claim = any(pending_write.last_confirmed is None for _, pending_write in writes)
             if has_new_claim:
                 await self._store.write()
@@ -682,10 +705,11 @@ class ClaimManager:
             for claim, pending_write in writes:
                 self._finish_pending_write(claim, pending_write)
 
-    def _finish_pending_write(self, claim: Claim, pending_write: _PendingWrite) -> None:
-        """Records that one task has finished writing `claim` to disk.
+    def _finish_pending_write(self, claim: Claim, pending_write: _PendingClaimWrite) -> None:
+        """Records that one task has finished writing `claim` to disk, successfully or not.
 
-        When the last writing task finishes, any change to the claim that was not confirmed to a caller is rolled back.
+        Several tasks may be writing the same claim. The last task to finish rolls the claim back to the latest version
+        that was confirmed to a caller.
         """
         pending_write.writer_count -= 1
         if pending_write.writer_count:
@@ -694,7 +718,7 @@ class ClaimManager:
         if self.ledger.roll_back(claim, pending_write.last_confirmed):
             # Write the rollback to disk. The undone change may already be on disk, as part of another task's write.
             self._store.append_changes_if_disk_is_fast()
-            self._schedule_background_check()
+            self._schedule_background_task_wakeup()
             self.refresh()
 
 

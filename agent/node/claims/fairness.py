@@ -19,7 +19,8 @@ from ....placement.resources.usage import MAX_NAME_BYTES, MAX_USERS
 from .queue_messages import UserShare
 from .table import ClaimTable
 
-# The number of leading digits of a node id that are appended to a uid, to tell apart equal uids on different nodes.
+# The number of characters of a node id that appear in a user key such as "1000@3fa94c21". They tell apart users who
+# have the same uid on different nodes.
 _NODE_ID_DIGITS = 8
 
 HeldAmounts = Mapping[tuple[str, str], int]
@@ -27,11 +28,13 @@ HeldAmounts = Mapping[tuple[str, str], int]
 
 
 def fair_share_user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> str:
-    """Returns the string that identifies a user for fair-share scheduling.
+    """Returns the key that identifies a user for fair-share scheduling, such as "alice" or "1000@3fa94c21".
 
-    The string is the user's name if `by_name` is set and the name is known. Otherwise it combines the uid with the id
-    of the requesting node, `node_id`. `by_name` is set only if the cluster has a secret key, because user names from
-    other nodes cannot be trusted without a key.
+    The key is the user's name if `by_name` is set and the name is known. Otherwise it is the uid plus the start of the
+    requesting node's id.
+
+    `by_name` is set only in a cluster whose nodes authenticate with a secret key, because other nodes could otherwise
+    forge user names.
     """
     if by_name and name:
         return name.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
@@ -39,10 +42,10 @@ def fair_share_user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> 
 
 
 def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
-    """Adds up the claimed amounts by user and resource, leaving out claims that are still tentative.
+    """Sums the claimed amounts by user and resource for fair-share scheduling, leaving out tentative claims.
 
-    Wait queues first serve the user who holds the least. A request for two nodes claims node A tentatively, and then
-    node B. If the claim on A counted, the request could fall behind in the queue of B.
+    A gang request first claims node A tentatively, and then claims node B. If the claim on A raised the user's share,
+    the request could lose its place in B's wait queue while it is half granted.
     """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.amounts_by_account.items():
@@ -85,10 +88,10 @@ class ClusterShare(NamedTuple):
 
 
 def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns how much the user holds, in the whole cluster, of the resource that `demand` needs most.
+    """Returns the user's cluster-wide share of the dominant resource of `demand`, for fair-share scheduling.
 
-    That *dominant* resource is the resource for which the demand asks the largest fraction of the cluster's capacity.
-    Wait queues first serve the user who holds the least of it.
+    For example, if `demand` asks for 1% of the cluster's CPUs and 5% of its memory, memory is dominant. The request is
+    then ranked in wait queues by how much memory its user already holds.
     """
     requested = _requested_amounts_for_fair_share(demand)
     capacities = {name: max(1, _total_cluster_capacity(view, name)) for name in requested}
@@ -105,9 +108,9 @@ def dominant_resource_share(view: View, user: str, demand: Demand) -> ClusterSha
 
 
 def _requested_amounts_for_fair_share(demand: Demand) -> dict[str, int]:
-    """Returns the requested amounts that can decide a request's place in the wait queue, by resource name."""
-    # If GPUs are requested, ignore the requested CPUs and memory. Otherwise, declaring a GPU job's CPUs and memory
-    # honestly could move its user back in the wait queue.
+    """Returns the amounts in `demand` that count for fair-share scheduling, by resource name."""
+    # For a GPU job, ignore the requested CPUs and memory. Otherwise a user who honestly declares them could be ranked
+    # behind a user who declares only the GPU.
     requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
     # Add the requested GPUs. A request for no resources at all counts as a request for a tiny part of a GPU.
     if demand.gpu_count or not requested:

@@ -42,11 +42,11 @@ _MAX_IDLE_APU_DESKTOP_MB = 5120
 
 
 class UnclaimedGpuUse(NamedTuple):
-    """The use of a GPU that no claim accounts for.
+    """The use of a GPU by processes that have no claim on it, such as a desktop or a job started by hand.
 
-    `memory_mb` is the unclaimed memory, and `graphics_mb` is the part of that memory that is used for graphics.
-    `is_working` is True if the GPU has no claims, but has memory in use and is busy right now. `is_computing` is True
-    if a process without a claim is computing on the GPU, or has paused only briefly.
+    - `memory_mb` is the GPU memory that they use, and `graphics_mb` is the part of it that is used for graphics.
+    - `is_working` is True if the GPU has no claims, but has memory in use and is busy right now.
+    - `is_computing` is True if such a process is computing on the GPU, or has paused only briefly.
     """
 
     memory_mb: int
@@ -93,8 +93,8 @@ class GpuMemoryAttribution:
     def forget_missing_gpus(self, devices: Sequence[GpuDevice]) -> None:
         """Stops tracking the load of the GPUs that are not in `devices`.
 
-        A GPU that has disappeared is never measured again. If the GPU were still tracked, its next check would stay
-        overdue forever.
+        Each tracked GPU may have a timer that only a new measurement resets. A GPU that has disappeared is never
+        measured again, so its timer would stay overdue forever.
         """
         for identity in self._compute_detectors.keys() - {device.identity for device in devices}:
             del self._compute_detectors[identity]
@@ -107,10 +107,13 @@ class GpuMemoryAttribution:
         node_claims: Iterable[Claim] = (),
         now: float = 0.0,
     ) -> UnclaimedGpuUse:
-        """Processes the latest measurement of a GPU, and returns the use of the GPU that no claim accounts for.
+        """Works out from a GPU's latest measurement how much of the GPU is used by processes that have no claim.
+
+        An example is a job that a user has started by hand. The memory of such processes cannot be granted to new
+        claims.
 
         `claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. `previous_unclaimed_mb`
-        is the previous estimate of the GPU memory that is in use without a claim.
+        is the memory that the previous call returned for this GPU.
         """
         condition = device.condition
         used_mb = device.used_mb
@@ -150,15 +153,15 @@ class GpuMemoryAttribution:
     def _split_processes_into_claimed_and_unclaimed(
         self, device: GpuDevice, gpu_claims: Sequence[Claim], node_claims: Iterable[Claim], previous_unclaimed_mb: int
     ) -> tuple[Counter[int], list[GpuUser]]:
-        """Returns the MiB that each claim's processes use on a GPU, and the processes that belong to no claim on it.
+        """Assigns each process on a GPU to a claim, or to no claim, and records each claim's peak GPU memory.
 
-        The MiB are keyed by the claim's fencing token, and also update the claim's recorded peak. A process that may
-        belong to a claim, but is not certain to, is in neither result.
+        Returns the MiB used under each claim (keyed by fencing token), and the processes that have no claim on this
+        GPU. A process whose claim is uncertain appears in neither result.
         """
         pids_on_wrong_gpu = self._record_processes_on_wrong_gpu(device, gpu_claims, node_claims)
         self.strays[device.identity] = pids_on_wrong_gpu
-        # Detect that the agent has just restarted. The agent has then not measured the GPU yet, but has loaded an
-        # estimate of the GPU's unclaimed memory from disk.
+        # Detect an agent restart: this GPU has not been measured yet, but an estimate of its unclaimed memory exists,
+        # so the estimate must have been loaded from disk.
         is_restart = device.identity not in self._possible_fences_by_gpu and previous_unclaimed_mb > 0
         matches = self._match_processes_to_claims(device, gpu_claims, pids_on_wrong_gpu, is_restart=is_restart)
 
@@ -186,8 +189,9 @@ class GpuMemoryAttribution:
         `gpu_claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. Returns a map from
         the pid of each such process to its claim's id.
         """
-        # A program can claim a GPU on behalf of processes that are not its children, such as Ray actors. So accept all
-        # processes of a user who has a claim on this GPU. A batch job's claim (`adopted_by` is set) does not count.
+        # A program may claim a GPU for processes that are not its children, such as Ray actors. So if Alice has a claim
+        # on this GPU, none of her processes count as being on the wrong GPU. The claim of a batch job (`adopted_by` is
+        # set) gives no such exemption.
         exempt_uids = {_uid_of_claim_user(claim) for claim in gpu_claims if claim.adopted_by is None}
 
         claim_id_by_pid: dict[int, str] = {}
@@ -218,13 +222,13 @@ class GpuMemoryAttribution:
     def _match_processes_to_claims(
         self, device: GpuDevice, claims: Sequence[Claim], stray_pids: Container[int], *, is_restart: bool
     ) -> list[tuple[GpuUser, frozenset[int], bool]]:
-        """Works out to which of the `claims` on a GPU each of the GPU's processes may belong.
+        """Works out, for each process on a GPU, under which of the GPU's `claims` the process may be running.
 
-        Returns a tuple for each process: the process, the fencing tokens of its possible claims, and whether the
-        process certainly belongs to exactly one claim.
+        The driver reports memory by process, and this matching lets the memory be charged to claims. Returns a tuple
+        for each process: (process, fencing tokens of its possible claims, whether the match is certain).
 
-        `stray_pids` are the processes that are known to belong to a claim that does not include this GPU. `is_restart`
-        is True if the agent has just restarted, and the GPU had unclaimed use before the restart.
+        `stray_pids` are the processes whose claims are known not to include this GPU. `is_restart` is True if the agent
+        has just restarted, and the GPU had unclaimed use before the restart.
         """
         processes = device.condition.processes
         previous_candidates = self._possible_fences_by_gpu.get(device.identity, {})
@@ -243,24 +247,26 @@ class GpuMemoryAttribution:
                 matches.append((process, held_claims, len(held_claims) == 1))
                 continue
 
-            # Any other process, such as a container's, may belong to any claim that was on the GPU when the process
-            # appeared.
+            # The process tree does not help here, as for a process in a container. Assume that the process may belong
+            # to any claim that was on the GPU when the process first appeared.
             if process.pid in stray_pids:
                 candidates = frozenset[int]()
             elif process.pid in previous_candidates:
                 candidates = previous_candidates[process.pid]
             else:
-                candidates = _possible_claims_of_new_process(process, uid_by_claim, is_restart=is_restart)
+                candidates = _candidate_claims_for_new_gpu_process(process, uid_by_claim, is_restart=is_restart)
             candidates_by_pid[process.pid] = candidates
-            matches.append(_narrow_possible_claims_by_user(process, candidates, uid_by_claim, claims_with_own_process))
+            matches.append(
+                _filter_candidate_claims_by_process_uid(process, candidates, uid_by_claim, claims_with_own_process)
+            )
         self._possible_fences_by_gpu[device.identity] = candidates_by_pid
         return matches
 
     def _find_claims_held_by_process_or_ancestor(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
-        """Returns the fencing tokens of the `claims` that are held by `process`, or else by its nearest ancestor.
+        """Walks up the process tree from `process`, and returns the claims of the first process that holds any.
 
-        A process holds a claim if it was the last process to request or renew the claim. The result is empty if no
-        ancestor holds any of the `claims`.
+        A process holds a claim if it was the last process to request or renew the claim. Only the given `claims` are
+        considered. The result is a set of fencing tokens, which is empty if nothing is found.
         """
         for pid in process.line:
             if fences := [claim.fence for claim in claims if self._holder_pid_by_fence.get(claim.fence) == pid]:
@@ -280,31 +286,34 @@ class _UnclaimedMemory(NamedTuple):
     desktop_mb: int
 
 
-def _possible_claims_of_new_process(
+def _candidate_claims_for_new_gpu_process(
     process: GpuUser, uid_by_claim: Mapping[int, int], *, is_restart: bool
 ) -> frozenset[int]:
     """Returns the fencing tokens of the claims to which a process that has just appeared on a GPU may belong.
 
-    `uid_by_claim` maps the token of each claim on the GPU to the claim's user. A compute process may belong to any of
-    those claims. But after a restart of the agent, old processes look new too, so only the same user's claims match.
+    A new compute process may belong to any claim on the GPU. After a restart of the agent, however, old processes look
+    new too. A process is then matched only to the claims of its own user.
+
+    `uid_by_claim` maps the fencing token of each claim on the GPU to the claim's user.
     """
     if not process.computes:
         return frozenset()
     return frozenset(fence for fence, uid in uid_by_claim.items() if not is_restart or uid == process.uid)
 
 
-def _narrow_possible_claims_by_user(
+def _filter_candidate_claims_by_process_uid(
     process: GpuUser,
     candidates: frozenset[int],
     uid_by_claim: Mapping[int, int],
     claims_with_own_process: Container[int],
 ) -> tuple[GpuUser, frozenset[int], bool]:
-    """Returns a GPU process, the `candidates` among the claims that it can belong to, and whether that is certain.
+    """Uses the uid of a GPU process to rule out some of the claims (`candidates`) to which it might belong.
 
-    Claims are identified by fencing token. `uid_by_claim` holds the user of each claim that is still on the GPU.
+    Returns (process, remaining claims, whether the match is certain). Claims are identified by fencing token.
+    `uid_by_claim` holds the user of each claim that is still on the GPU.
     """
-    # If a claim's own processes are on the GPU, assume that they do all its work. Another user's process, such as a
-    # daemon, then does not belong to that claim.
+    # Suppose that a process of Alice's claim is already on the GPU. Assume then that her claim does not also work
+    # through another user's process, such as a daemon.
     possible_claims = frozenset(
         claim
         for claim in candidates & uid_by_claim.keys()
@@ -333,19 +342,20 @@ def _estimate_unclaimed_memory(
     # Memory is unclaimed if its process has no claim, or if a claim uses more than it is allowed.
     unclaimed_processes_mb = _total_memory_mb(unclaimed_processes)
     excess_mb = sum(max(0, mb - allowed_mb_by_claim[fence]) for fence, mb in used_mb_by_claim.items())
-    # Some used memory belongs to no process that the driver lists. Count it as unclaimed up to the previous estimate.
+    # The driver may report used memory without naming its process. Such memory counts as unclaimed, but only up to the
+    # previous estimate, because any growth is assumed to come from the claims.
     unlisted_mb = max(0, used_mb - _total_memory_mb(device.condition.processes))
     unclaimed_unlisted_mb = unclaimed_use_mb(unlisted_mb, unlisted_mb, previous_unclaimed_mb)
     total_mb = unclaimed_processes_mb + excess_mb + unclaimed_unlisted_mb
 
-    # The total is at least what all claims together cannot explain, and at most the used memory.
+    # Bound the estimate. If 10 GiB are in use and all claims together allow 6 GiB, between 4 and 10 GiB are unclaimed.
     beyond_all_claims_mb = used_mb - sum(allowed_mb_by_claim.values())
     total_mb = min(used_mb, max(beyond_all_claims_mb, total_mb))
 
     desktop_mb = _estimate_desktop_memory_mb(device, unlisted_mb, unclaimed_processes)
     graphics_mb = desktop_mb + _total_memory_mb(process for process in unclaimed_processes if process.draws)
     computing_mb = excess_mb + _total_memory_mb(process for process in unclaimed_processes if not process.draws)
-    # The reported sizes of the processes can add up to more than the total. If so, reduce the graphics part.
+    # Cap the graphics memory, because the driver's sizes for the processes can add up to more than the total.
     graphics_mb = max(0, min(graphics_mb, total_mb - computing_mb))
     return _UnclaimedMemory(total_mb, graphics_mb, desktop_mb)
 
@@ -356,7 +366,8 @@ def _estimate_desktop_memory_mb(device: GpuDevice, unlisted_mb: int, unclaimed_p
     `unlisted_mb` is the used memory that belongs to no process that the driver lists. On a GPU with a display, that
     memory is assumed to hold the desktop, up to a limit.
     """
-    # If the driver does not report the size of a compute process, the unlisted memory may belong to that process.
+    # Attribute nothing to the desktop if the driver omits the size of a compute process. The unexplained memory may
+    # belong to that process.
     has_unsized_process = any(process.computes and process.memory_mb is None for process in unclaimed_processes)
     if not device.condition.has_display or has_unsized_process:
         return 0
@@ -374,9 +385,10 @@ def _uid_of_claim_user(claim: Claim) -> int:
 
 
 def _allowed_gpu_memory_mb(claim: Claim, device: GpuDevice) -> int:
-    """Returns how many MiB a claim may use on a GPU.
+    """Returns how many MiB of a GPU's memory a claim may use.
 
-    A claim on part of a GPU may state the amount. Otherwise the amount is the claimed fraction of the GPU's memory.
+    A claim on half a GPU may use half its memory, unless the claim states an amount. A claim on a whole GPU may use all
+    the memory.
     """
     if claim.gpu_milli == MILLI_PER_UNIT or not claim.gpu_memory_mb:
         return (device.group.memory_mb or 0) * claim.gpu_milli // MILLI_PER_UNIT
@@ -384,7 +396,11 @@ def _allowed_gpu_memory_mb(claim: Claim, device: GpuDevice) -> int:
 
 
 def _is_gpu_busy(device: GpuDevice) -> bool:
-    """Returns True if a GPU is under load. In exclusive mode, a listed compute process decides instead of the load."""
+    """Returns True if a GPU is busy, which normally means that its utilisation is high.
+
+    If the GPU is in exclusive compute mode and the driver lists processes, the GPU is busy if one of them has a compute
+    context.
+    """
     condition = device.condition
     if condition.is_exclusive and condition.processes:
         return any(

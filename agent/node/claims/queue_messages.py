@@ -24,8 +24,8 @@ TICKET_TTL_SECONDS = 8.0
 # The longest TTL, in seconds, that a wait queue entry may ask for. If the waiting agent dies, resources stay reserved
 # for its entry at most this long.
 MAX_TICKET_TTL_SECONDS = 64.0
-# The maximum number of claims that a node offers to one wait queue entry at a time. The limit saves CPU time, because
-# every offer is recomputed whenever the queue changes.
+# The maximum number of claims that a node offers at once to one wait queue entry, which may stand for many identical
+# requests. The limit saves CPU time, because all offers are recomputed whenever the queue changes.
 MAX_OFFERS_PER_TICKET = 64
 _MAX_TEXT_BYTES = 4096
 _MAX_INTEGER = 1 << 62
@@ -44,17 +44,19 @@ class UserShare(NamedTuple):
 
 
 class WaitGroupSummary(NamedTuple):
-    """Describes a wait queue entry, which represents all callers on one node that wait for the same resources.
+    """The message with which an agent adds or renews an entry in another node's wait queue.
+
+    One entry stands for all callers of that agent that are waiting for the same resources.
 
     - `claim_id` is the claim id of the caller that has waited longest.
     - `stamp` is the time at which that caller began to wait, and `waited` is how many seconds ago that was.
-    - `waiters` is the number of callers, and `tasks` is the number of grants that they could use.
-    - `size` is the number of identical claims that one caller needs, summed over all nodes.
-    - `reserves` is the number of those claims for which the receiving node should reserve resources.
+    - `waiters` is the number of callers, and `tasks` is the total number of grants that they want.
+    - `size` is the number of claims that one caller needs on all nodes together. It exceeds 1 for a gang request.
+    - `reserves` is the number of those claims for which the receiving node should make a backfill reservation.
     - `limit` is the shortest time limit of any caller.
-    - `others_start` is the seconds until a multi-node request will fit on its other nodes, judging by the time limits
-      of the claims there.
-    - `lease` is the seconds after which the entry expires unless it is renewed.
+    - `others_start` is the seconds until a gang request will fit on its other nodes, judging by the time limits of the
+      claims there.
+    - `lease` is the entry's TTL in seconds.
     """
 
     claim_id: str = ""
@@ -86,16 +88,19 @@ class ForecastStart(NamedTuple):
 
 
 class BlockerKind(enum.IntEnum):
-    """The kind of wait queue entry that keeps a multi-node request from getting free resources on this node.
+    """The kind of competing request that blocks a gang (multi-node) request in this node's wait queue.
 
-    A blocking entry is reported only if it may itself be waiting for another node, because only such an entry can
-    deadlock with the request.
+    The waiting agent uses this value to break deadlocks, as when request A has reserved node 1 and waits for node 2,
+    while request B has reserved node 2 and waits for node 1. Requests that cannot cause such a deadlock are not
+    reported.
     """
 
     NONE = 0
     GROUP = 1
+    """The blocking request is another gang request."""
     OLD_TICKET = 2
-    """A request from shoal 0.2. That release does not say whether a request spans several nodes, and never yields."""
+    """The blocking request comes from shoal 0.2. It may span several nodes too, and it never backs off in a deadlock.
+    """
 
 
 class TicketStatus(NamedTuple):
@@ -189,7 +194,7 @@ ticket_status_from_plain: Check = _build_named_tuple_validator(
     TicketStatus,
     # Only the first six fields are required, because shoal 0.3 sends only those six.
     6,
-    # This validator is for the field `grantable`. It keeps the name `room`, because error messages show that name.
+    # This validator checks the field `grantable`. Validation errors show the keyword, so it keeps the old name `room`.
     room=_COPIES,
     within=_SECONDS_OR_INFINITY,
     starts=_build_converting_validator(

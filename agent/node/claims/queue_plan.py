@@ -53,15 +53,15 @@ from .ledger import resolve_demand_and_gpu_constraints
 from .queue_messages import MAX_OFFERS_PER_TICKET, BlockerKind, ForecastStart, TicketStatus, WaitGroupSummary
 from .services import EndedWorker, ServiceTracker
 
-# The maximum number of waiting requests for which one node reserves resources. Each reservation is costly, because it
-# needs a forecast of when resources become free. The limit cannot starve a request, because the request gets a
-# reservation once it is first in the queue.
+# The maximum number of backfill reservations on one node. Each reservation is costly, because it needs a forecast of
+# when resources become free. The limit cannot starve a request, because the request gets a reservation once it is first
+# in the queue.
 _MAX_RESERVATIONS = 16
-# Seconds for which a waiting request keeps its reservation although processes without a claim occupy the GPU memory
-# that it needs. Such use is often brief: a job that has just ended may not have freed its memory yet. If the use lasts
-# longer, the reservation is dropped, so that the node's other resources do not sit idle.
+# Seconds for which a backfill reservation survives when processes without a claim take the GPU memory that it needs.
+# Such use is often brief: a job that has just ended may not have freed its memory yet. If the use lasts longer, the
+# reservation is dropped, so that the node's other resources do not sit idle.
 _IGNORE_UNCLAIMED_USE_SECONDS = 30.0
-# The run time that forecasts assume for work that is about to be granted, unless the work has a shorter time limit.
+# The run time that the backfill scheduler assumes for a job that is about to start. A shorter time limit overrides it.
 _ASSUMED_RUN_SECONDS = 3600.0
 # The maximum number of workers or jobs to list by name in a message that explains why a request is waiting.
 _MAX_BLOCKERS_NAMED = 4
@@ -72,12 +72,12 @@ _RESERVED_FOR_WAITER_AHEAD = "what is free is reserved for a waiter ahead"
 
 @attrs.define(kw_only=True, eq=False)
 class QueueTicket:
-    """An entry in this node's wait queue. It represents all callers on one node that wait for the same resources.
+    """An entry in this node's wait queue. It stands for all identical requests that are waiting at one agent.
 
-    `user` identifies the user for fair-share scheduling. `since` is the time at which the oldest caller began to wait.
+    `user` identifies the user for fair-share scheduling. `since` is the time at which the oldest request began to wait.
 
-    `is_before_0_3` is True if the entry comes from an agent that runs shoal 0.2. Such an entry represents a single
-    caller, and its `size` counts only the claims that the caller wants on this node.
+    `is_before_0_3` is True if the agent runs shoal 0.2. The entry then stands for a single request, and its `size`
+    counts only the claims that are wanted on this node.
     """
 
     request: ClaimRequest
@@ -88,12 +88,14 @@ class QueueTicket:
     others_start: float = 0.0
     expires_at: float = math.inf
     ignores_unclaimed_until: float = -math.inf
-    """Until this time, resources stay reserved for this request even if processes without a claim are using them."""
+    """The time until which this request keeps its backfill reservation if processes without a claim take the reserved
+    memory.
+    """
     has_worker_priority: bool = False
-    """True if this wait queue entry is for a worker (a long-running server), and is served before all jobs.
+    """True if this request starts a worker (a long-running server), and is therefore served before all batch jobs.
 
-    The flag is set on nodes where an on-demand worker runs or waits. Such a worker may be stopped to free resources for
-    another worker. Without this priority, a waiting job would take the freed resources.
+    Suppose that an idle model server is evicted so that another model can start. Without this priority, a waiting job
+    would take the freed GPU. The flag is set only where an on-demand (evictable) worker runs or waits.
     """
 
     @property
@@ -110,16 +112,16 @@ class QueueTicket:
 
     @property
     def is_gang_request(self) -> bool:
-        """True if this wait queue entry is for several identical claims that must start together (gang scheduling).
+        """True if this wait queue entry is a gang request: several identical claims that must start together.
 
         The claims may be on several nodes, and only the requesting agent knows when all those nodes are ready. So this
-        node may reserve resources for the entry, but never requires the agent to claim them by a deadline.
+        node sets no timeout within which the agent must claim free resources.
         """
         return self.size > 1 and not self.is_before_0_3
 
 
-class _Reservation(NamedTuple):
-    """The resources that are held back for a waiting request, and the time at which its work can start."""
+class _BackfillReservation(NamedTuple):
+    """A backfill reservation: the resources that are held for a waiting request, and its expected start time."""
 
     ticket: QueueTicket
     start: float
@@ -128,18 +130,18 @@ class _Reservation(NamedTuple):
 
 
 class QueuePosition(NamedTuple):
-    """A position in the wait queue, with the resources that go to the queue entries ahead of that position.
+    """A place in the wait queue, with the resources that the requests ahead of that place have been promised.
 
-    - `ahead` is the number of entries ahead.
-    - `turns` holds the resources that are offered to those entries now.
-    - `reservations` holds the resources that are held back so that those entries can start later.
-    - `stock` holds the resources that remain free after the offers. Reservations are not subtracted.
+    - `ahead` is the number of queue entries ahead.
+    - `turns` holds the resources that those entries may claim right now.
+    - `reservations` holds the backfill reservations of those entries.
+    - `stock` holds the free resources minus `turns`. Reservations are not subtracted.
     """
 
     stock: Stock
     ahead: int = 0
     turns: tuple[tuple[QueueTicket, ResourcesAtTime], ...] = ()
-    reservations: tuple[_Reservation, ...] = ()
+    reservations: tuple[_BackfillReservation, ...] = ()
 
     def free_resources_until(self, end: float) -> Stock:
         """Returns the free resources for work that ends by the time `end`.
@@ -155,26 +157,29 @@ class QueuePosition(NamedTuple):
         return reduce(Stock.with_allocation, reserved, self.stock)
 
 
-class _ResourcesForClaimsThatFit(NamedTuple):
-    """The resources for each requested claim that fits now. The work must release them by the time `until`."""
+class _GrantableResources(NamedTuple):
+    """The resources that a waiting request could get now, with one allocation for each claim in `copies`.
+
+    If they are borrowed from a backfill reservation, `until` is the time by which they must be released.
+    """
 
     copies: Sequence[Allocation] = ()
     until: float = math.inf
 
 
 TicketSortKey = Callable[[QueueTicket, int], tuple[float, ...]]
-"""A function that returns the sort key of a wait queue entry.
+"""The type of a function that returns the fair-share sort key of a wait queue entry.
 
-The second argument is the amount of resources that has already been offered to the entry's user. For fair-share
-ordering, that amount counts as if the user already held it.
+The second argument is the amount, such as of GPUs, that the scheduler has already offered to the entry's user. That
+amount counts as if the user already held it.
 """
 
 
 class QueuePlan:
-    """Decides which entries of a node's wait queue may claim resources now, and which entries get a reservation.
+    """One pass of the backfill scheduler over a node's wait queue.
 
-    An entry may ask for several identical claims. `grantable` maps each entry to the number of claims that the node
-    would grant it now.
+    The pass decides which queue entries may claim resources now, and which get a reservation for later. `grantable`
+    maps each entry to the number of claims that the node would grant it now.
     """
 
     def __init__(  # noqa: PLR0913, PLR0917 - a plan needs the queue and the whole state of its node
@@ -186,17 +191,17 @@ class QueuePlan:
         services: ServiceTracker,
         now: float,
     ) -> None:
-        """Computes the plan. `tickets` are the entries of the wait queue, and must be sorted oldest first."""
+        """Runs the backfill scheduler over `tickets`, the wait queue's entries, which must be oldest first."""
         self.now: float = now
         self.grantable: Counter[QueueTicket] = Counter()
 
-        # The inputs: the node's hardware, claims and workers.
+        # Store the scheduler's inputs: the node's hardware, claims and workers.
         self._accounting = accounting
         self._services = services
         self._end_predictor = end_predictor
         self._measurement = accounting.measurement
         self._free_stock = accounting.unrestricted_stock
-        """All resources that are free on this node, before anything is offered, reserved or kept for a worker."""
+        """All resources that are free on this node, before any of them are offered to or reserved for a request."""
         self._kept_resources_by_ended_worker = {
             ended: claim_to_allocation(ended.claim, self._measurement.devices)
             for ended in services.awaiting_replacement
@@ -206,25 +211,25 @@ class QueuePlan:
             Stock.with_allocation, self._kept_resources_by_ended_worker.values(), self._free_stock
         )
 
-        # The results, which grow as each wait queue entry is planned.
+        # Start with empty results. The scheduler adds to them as it visits each wait queue entry.
         self._positions: dict[QueueTicket, QueuePosition] = {}
         self._end_of_queue = QueuePosition(self._stock_without_kept)
-        """The position behind all wait queue entries that have been planned so far."""
+        """The tail of the wait queue: all offers and reservations made so far, and the resources that are left."""
         self._offered_amounts: Counter[tuple[str, str]] = Counter()
         """The amounts that this plan has offered to waiting requests so far, by user and resource name."""
         self.eviction: tuple[QueueTicket, Sequence[Claim]] | None = None
-        """The first wait queue entry for which on-demand workers may be evicted now, and the claims of those workers.
+        """The eviction that the scheduler has decided on, as (waiting request, claims of the workers to stop), or None.
 
-        A plan evicts workers for at most one entry. Other entries must wait for the next plan, which takes the freed
-        resources into account.
+        Each scheduling pass evicts workers for at most one request. The next pass takes the freed resources into
+        account before it evicts more.
         """
-        self._plan_entries_in_fair_order(tickets, sort_key)
+        self._schedule_entries_in_fair_share_order(tickets, sort_key)
 
-    def _plan_entries_in_fair_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
-        """Offers or reserves resources for the wait queue entries in `tickets`, the lowest `sort_key` first.
+    def _schedule_entries_in_fair_share_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
+        """Visits the wait queue entries in fair-share order, and offers or reserves resources for each.
 
-        Offered resources count towards the user's share of the cluster, on which the sort key depends. So the order of
-        the entries can change after every offer.
+        When Alice is offered a GPU, her share of the cluster grows, and Bob may then come before her. So the entries
+        are kept in a heap, and their sort keys are rechecked after every offer.
         """
 
         def current_key(ticket: QueueTicket) -> tuple[float, ...]:
@@ -235,23 +240,24 @@ class QueuePlan:
         while heap:
             key_in_heap, index = heapq.heappop(heap)
             ticket = tickets[index]
-            # Put the entry back if its key has changed since the entry was added to the heap.
+            # An offer to the same user may have changed this entry's sort key. If so, requeue the entry with its new
+            # key.
             if current_key(ticket) != key_in_heap:
                 heapq.heappush(heap, (current_key(ticket), index))
                 continue
 
-            # For entries from shoal 0.2, ignore the fair order among them and serve the oldest first. A multi-node
-            # request of that release relies on every node using the same order.
+            # Serve requests from shoal 0.2 first come, first served among themselves. In that release, a multi-node
+            # request relies on every node using the same order.
             ticket_to_serve = legacy_tickets.popleft() if ticket.is_before_0_3 else ticket
             can_use_another_offer = self._offer_or_reserve_resources(ticket_to_serve)
             if can_use_another_offer:
                 heapq.heappush(heap, (current_key(ticket), index))
 
     def _offer_or_reserve_resources(self, ticket: QueueTicket) -> bool:
-        """Offers resources to a wait queue entry if they are free now, or else reserves them if the entry asks to.
+        """Schedules one wait queue entry: offers it free resources, or else makes a backfill reservation if it asks.
 
-        One entry stands for all callers on a node that wait for the same resources, and one offer serves one caller.
-        Returns True if the entry should be visited again, because it could use another offer.
+        An entry can stand for many identical requests, and each call offers resources to only one of them. Returns True
+        if the scheduler should visit the entry again for its next request.
         """
         # On the first visit, give the entry its place in the queue.
         position = self._end_of_queue
@@ -261,40 +267,42 @@ class QueuePlan:
 
         wants_grant = bool(ticket.summary.tasks)
         claims_per_caller = ticket.size
-        fitting = self._allocate_claims_that_fit(ticket, position) if wants_grant else _ResourcesForClaimsThatFit()
+        fitting = self._allocate_claims_that_fit(ticket, position) if wants_grant else _GrantableResources()
         if ticket.is_gang_request:
-            # For claims that must start together, only report how many fit, and make no offer. The requesting agent
+            # For a gang request, only report how many of its claims fit here, and make no offer. The requesting agent
             # decides when all its nodes are ready.
             self.grantable[ticket] = len(fitting.copies)
         elif len(fitting.copies) == claims_per_caller:
             self._offer_resources(ticket, fitting.copies)
-            return self._can_use_another_offer(ticket, is_borrowing=fitting.until != math.inf)
+            return self._may_offer_entry_more_resources(ticket, is_borrowing=fitting.until != math.inf)
 
         wants_reservation = bool(ticket.summary.reserves)
         if wants_reservation and len(position.reservations) < _MAX_RESERVATIONS:
-            self._add_reservation(ticket, position)
+            self._add_backfill_reservation(ticket, position)
         return False
 
-    def _can_use_another_offer(self, ticket: QueueTicket, *, is_borrowing: bool) -> bool:
-        """Returns True if a wait queue entry that was just offered resources may get an offer for another caller.
+    def _may_offer_entry_more_resources(self, ticket: QueueTicket, *, is_borrowing: bool) -> bool:
+        """Returns True if a wait queue entry, which can stand for many identical requests, may get a further offer.
 
-        `is_borrowing` is True if the offered resources are reserved for another request that starts later.
+        The entry has just been offered resources for one request. `is_borrowing` is True if that offer was a backfill,
+        that is, if it borrowed resources that are reserved for another request.
         """
-        # The resources that were kept free for a restarted worker are enough for only one claim.
+        # A restarting worker gets the resources of the worker that it replaces, and those suffice for only one claim.
         if self._find_ended_worker_replaced_by(ticket.request):
             return False
-        # Borrowed resources must be returned in time. Only the shortest time limit of the entry's callers is known, so
-        # a second caller might run for too long.
+        # Backfill only one request of this entry. This node knows only the shortest time limit among the entry's
+        # requests, so a second request might run for too long.
         if is_borrowing:
             return False
         wants_more = self.grantable[ticket] < min(ticket.summary.tasks, MAX_OFFERS_PER_TICKET)
         return wants_more and not ticket.is_before_0_3
 
-    def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _ResourcesForClaimsThatFit:
-        """Returns the resources for as many of a wait queue entry's claims as fit now, given its queue position.
+    def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _GrantableResources:
+        """Works out how many of a waiting request's claims fit right now, and which resources each would get.
 
-        Work that will end before an earlier entry's reservation starts may borrow the reserved resources (backfill).
-        Resources are borrowed only if more claims fit that way.
+        Resources that are reserved for requests ahead in the queue may be backfilled. For example, a job with a limit
+        of 10 minutes may use a GPU whose reservation starts in an hour. Backfill is used only if more claims fit that
+        way.
         """
         demand, binding = self._resolve_request_demand(ticket.request)
         work_ends_at = self.now + ticket.summary.limit
@@ -302,23 +310,24 @@ class QueuePlan:
             reservation.start for reservation in position.reservations if reservation.start >= work_ends_at
         }
 
-        # First try without a deadline for the work, so that no reserved resources are borrowed. Then try ever earlier
-        # deadlines, each of which lets the work borrow from more reservations.
-        best = _ResourcesForClaimsThatFit()
+        # Try without backfill first (an infinite deadline). Then also borrow from the reservation that starts last,
+        # then from the one before it, and so on.
+        best = _GrantableResources()
         for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
             free_resources = self.resources_available_to_request(ticket.request, position, deadline)
             grants = islice(forecast_grants(free_resources, (), demand, binding, self.now), ticket.size)
             allocations = [grant.amounts for grant in grants]
             if len(allocations) > len(best.copies):
-                best = _ResourcesForClaimsThatFit(allocations, deadline)
+                best = _GrantableResources(allocations, deadline)
         return best
 
     def resources_available_to_request(
         self, request: ClaimRequest, position: QueuePosition, end: float = math.inf
     ) -> Stock:
-        """Returns the resources that are free for a request at `position` in the wait queue, if its work ends by `end`.
+        """Returns the resources that a request at `position` in the wait queue may use, if its work ends by `end`.
 
-        If the request replaces a worker that has just ended, the resources kept for the replacement are included.
+        If the request restarts a worker that has just exited, the result includes the resources reserved for that
+        restart.
         """
         stock = position.free_resources_until(end)
         ended_worker = self._find_ended_worker_replaced_by(request)
@@ -329,7 +338,7 @@ class QueuePlan:
         )
 
     def _find_ended_worker_replaced_by(self, request: ClaimRequest) -> EndedWorker | None:
-        """Returns the ended worker that `request` replaces, if resources are being kept for that replacement."""
+        """If `request` restarts an exited worker whose resources are still reserved, returns that worker; else None."""
         return next(
             (vacancy for vacancy in self._kept_resources_by_ended_worker if vacancy.is_replaced_by(request)), None
         )
@@ -352,36 +361,38 @@ class QueuePlan:
             for resource, amount in (*allocation.sums, (GPUS, gpu_milli)):
                 self._offered_amounts[ticket.user, resource] += amount
 
-    def _add_reservation(self, ticket: QueueTicket, position: QueuePosition) -> None:
-        """Reserves for a wait queue entry the resources that it would get at its earliest possible start.
+    def _add_backfill_reservation(self, ticket: QueueTicket, position: QueuePosition) -> None:
+        """Makes a backfill reservation for a request that cannot start yet, so that later requests cannot starve it.
 
-        The reservation keeps later requests from delaying the entry. If workers must be evicted to free the resources,
-        their eviction may also be planned.
+        The method forecasts the request's earliest start, and reserves the resources that it would get then. If
+        evicting on-demand workers (servers that scale to zero) would free those resources, it may schedule that
+        eviction too.
         """
         claim_count = ticket.summary.reserves
-        eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
+        eviction_set = self._choose_workers_to_evict(ticket, position, self._list_eviction_candidates(ticket, position))
         if eviction_set is None:
-            starts = self._forecast_claim_starts(ticket, position, claim_count, self._expected_claim_ends)
+            starts = self._forecast_request_start_times(ticket, position, claim_count, self._expected_claim_end_times)
         else:
-            starts = self._forecast_claim_starts_after_eviction(ticket, position, eviction_set)
-            self._plan_eviction_if_work_can_start(ticket, eviction_set)
+            starts = self._forecast_start_times_after_eviction(ticket, position, eviction_set)
+            self._schedule_eviction_if_request_can_start(ticket, eviction_set)
 
-        # Reserve nothing unless all the claims are expected to fit eventually.
+        # Reserve nothing if some of the claims will not fit even after the running work has ended.
         if len(starts) != claim_count:
             return
         # A request for several nodes cannot start before its other nodes are ready (`others_start`).
         last_start = starts[-1]
         starts_at = max(last_start.at, ticket.others_start)
         allocations = tuple(start.amounts for start in starts)
-        reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
+        reservation = _BackfillReservation(ticket, starts_at, last_start.is_certain, allocations)
         self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
 
-    def _forecast_claim_starts_after_eviction(
+    def _forecast_start_times_after_eviction(
         self, ticket: QueueTicket, position: QueuePosition, eviction_set: EvictionSet
     ) -> list[ResourcesAtTime]:
-        """Returns when each claim of a wait queue entry could start, if only the workers in `eviction_set` stop.
+        """Returns when, and on which resources, a waiting request could start once the given workers are evicted.
 
-        The entry thus reserves the resources that those workers will free, even if another GPU would be free sooner.
+        The forecast ignores the ends of all other claims. So the request reserves the GPUs of the evicted workers, even
+        if another GPU would be free sooner.
         """
         worker_ends = sorted(worker.expected_resource_release for worker in eviction_set.candidates)
         free_resources = position.free_resources_until(math.inf)
@@ -389,10 +400,13 @@ class QueuePlan:
         grants = forecast_grants(free_resources, worker_ends, demand, binding, self.now)
         return list(islice(grants, ticket.summary.reserves))
 
-    def _plan_eviction_if_work_can_start(self, ticket: QueueTicket, eviction_set: EvictionSet) -> None:
-        """Records in `self.eviction` which workers to evict now for a wait queue entry, unless it is already set."""
-        # Evicting is pointless unless the waiting work can then start. A caller must want a grant, and a request for
-        # several nodes needs its other nodes to be ready.
+    def _schedule_eviction_if_request_can_start(self, ticket: QueueTicket, eviction_set: EvictionSet) -> None:
+        """Decides to evict the workers in `eviction_set` for a waiting request, if that lets the request start.
+
+        Does nothing if this scheduling pass has already decided on another eviction.
+        """
+        # Evict only if the request would use the resources at once. The request must still want a claim (`tasks`), and
+        # for a gang request, the other nodes must be ready too.
         can_start = ticket.tasks and ticket.others_start <= self.now
         if can_start and eviction_set.is_evictable_now and eviction_set.claims_to_cancel and self.eviction is None:
             self.eviction = ticket, eviction_set.claims_to_cancel
@@ -410,7 +424,8 @@ class QueuePlan:
         if not for_worker:
             return candidates
 
-        # Add the on-demand workers that have not started yet, but have a reservation ahead in the queue.
+        # Workers that are still waiting ahead in the queue can be evicted too, once they have started. Add those that
+        # are on demand and have a reservation.
         for reservation in position.reservations:
             request = reservation.ticket.request
             is_on_demand_worker = bool(request.idle_limit_s)
@@ -421,7 +436,7 @@ class QueuePlan:
                 ]
         return candidates
 
-    def _choose_eviction_set(
+    def _choose_workers_to_evict(
         self, ticket: QueueTicket, position: QueuePosition, candidates: Sequence[EvictionCandidate]
     ) -> EvictionSet | None:
         """Returns which `candidates` to evict so that a waiting request fits; None if evicting them cannot help."""
@@ -434,27 +449,28 @@ class QueuePlan:
             lambda stock: self.fits(stock, ticket.request, claim_count),
         )
 
-    def _forecast_claim_starts(
+    def _forecast_request_start_times(
         self,
         ticket: QueueTicket,
         position: QueuePosition,
         max_claims: int,
         get_claim_ends: Callable[[], Iterable[ResourcesAtTime]],
     ) -> list[ResourcesAtTime]:
-        """Returns when each of the claims that a wait queue entry asks for could start, for up to `max_claims` claims.
+        """Forecasts when a waiting request's claims could start, as the running and queued work ahead of it ends.
 
-        `get_claim_ends` returns when the running claims are assumed to end, earliest first.
+        Returns the start time and the resources of each claim, for up to `max_claims` claims. `get_claim_ends` returns
+        the assumed end times of the running claims, earliest first.
         """
         demand, binding = self._resolve_request_demand(ticket.request)
         free_now = position.free_resources_until(math.inf)
-        other_ends = self._forecast_ends_of_queued_work_and_evicted_workers(ticket, position)
+        other_ends = self._forecast_resources_freed_by_queued_work_and_evictions(ticket, position)
 
         def forecast_from(free_resources: Stock) -> list[ResourcesAtTime]:
             all_ends = heapq.merge(get_claim_ends(), other_ends)
             return list(islice(forecast_grants(free_resources, all_ends, demand, binding, self.now), max_claims))
 
-        # A process without a claim can suddenly take memory, so that the request is no longer expected to fit. Such use
-        # is often brief. So remember that the request was expected to fit, and ignore such use for a while afterwards.
+        # Suppose that the request was expected to fit, until a process without a claim suddenly took GPU memory. Such
+        # use is often brief. So ignore it for a while after the last forecast in which the request fitted.
         starts = forecast_from(free_now)
         needed_claims = ticket.summary.reserves or 1
         if len(starts) >= needed_claims:
@@ -463,16 +479,19 @@ class QueuePlan:
             return forecast_from(free_resources_ignoring_unclaimed_use(free_now))
         return starts
 
-    def _forecast_ends_of_queued_work_and_evicted_workers(
+    def _forecast_resources_freed_by_queued_work_and_evictions(
         self, ticket: QueueTicket, position: QueuePosition
     ) -> list[ResourcesAtTime]:
-        """Returns when the work ahead of a wait queue entry, and any evictable workers, will free their resources."""
-        # Start with the work that has been offered resources, and is about to start.
+        """Forecasts when resources will be freed by the requests ahead of `ticket` in the queue, and by evictions.
+
+        The caller merges the result with the ends of the running claims, to estimate when `ticket` can start.
+        """
+        # Begin with the requests ahead that may start right now, and add the workers that could be evicted.
         ends = [end for _, end in position.turns]
         ends += [worker.expected_resource_release for worker in self._list_eviction_candidates(ticket, position)]
-        # Pretend that work with a reservation ends as soon as it starts. All large requests then choose the node that
-        # will be empty first, instead of each keeping a different node idle. Workers that are served before jobs are
-        # left out, because they run for a long time.
+        # Pretend that a job with a backfill reservation ends as soon as it starts. Several large requests then all
+        # choose the node that empties first, instead of each draining a different node.  Do not pretend this for a
+        # prioritised worker, which is a server and runs for a long time.
         for reservation in position.reservations:
             if not reservation.ticket.has_worker_priority:
                 ends += [
@@ -484,10 +503,10 @@ class QueuePlan:
 
     @cached_property
     def _claims_including_ended_workers(self) -> list[Claim]:
-        """The active claims, plus the claims of ended workers whose resources are kept for a replacement.
+        """The active claims, plus the claims of workers that have just exited and are about to be restarted.
 
-        The replacement will take over those resources. So forecasts treat an ended worker as still running, and its
-        crash does not change any reservation.
+        A restarted worker gets its old resources back. So the scheduler treats the worker as still running, and a crash
+        does not change any backfill reservation.
         """
         return [
             *self._end_predictor.claims.values(),
@@ -495,13 +514,14 @@ class QueuePlan:
         ]
 
     def _is_expected_to_end(self, claim: Claim) -> bool:
-        """Returns True if forecasts may assume that the claim will end and free its resources.
+        """Returns True if the backfill scheduler may assume that a claim will end and free its resources.
 
-        Forecasts do not assume this for an on-demand worker, or for a supervised worker without a time limit.
+        The exceptions are two kinds of servers: a worker that scales to zero on demand, and a worker that is always
+        restarted and has no time limit.
         """
         return not (claim.idle_limit_s or self._services.is_permanent_worker(claim))
 
-    def _expected_claim_ends(self) -> Iterator[ResourcesAtTime]:
+    def _expected_claim_end_times(self) -> Iterator[ResourcesAtTime]:
         """Yields when each claim is expected to end, earliest first.
 
         The ends are computed lazily, because most forecasts need only the first few.
@@ -514,13 +534,13 @@ class QueuePlan:
         return heapq.merge(self._end_predictor.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
 
     @cached_property
-    def _pessimistic_claim_ends(self) -> list[ResourcesAtTime]:
-        """Pessimistic estimates of when the running claims end, which waiting agents use to choose a node.
+    def _pessimistic_claim_end_times(self) -> list[ResourcesAtTime]:
+        """Pessimistic end times of the running claims, from which waiting agents learn which node will be free first.
 
-        A claim without a time limit is assumed to last at least as long as its user's previous claim.
+        If Alice's previous job ran for an hour, her jobs without a time limit are assumed to run for at least an hour.
 
-        Reservations do not use these estimates. Short work may borrow reserved resources until the estimated start, so
-        an estimate that is too late would delay the waiting request.
+        Backfill reservations do not use these times. A reservation that starts too late would let backfilled jobs delay
+        the waiting request.
         """
         ending_claims = filter(self._is_expected_to_end, self._claims_including_ended_workers)
         return sorted(
@@ -548,12 +568,13 @@ class QueuePlan:
         position = self.position(ticket)
         fitting = self._allocate_claims_that_fit(ticket, position)
         fitting_count = len(fitting.copies)
-        claim_starts = self._forecast_claim_starts(ticket, position, ticket.size, lambda: self._pessimistic_claim_ends)
+        claim_starts = self._forecast_request_start_times(
+            ticket, position, ticket.size, lambda: self._pessimistic_claim_end_times
+        )
         starts = _count_claims_by_start_time(claim_starts, now)
 
-        # Unless all claims fit now, explain why the request must wait. If possible, name the workers that could be
-        # evicted for the request.
-        eviction_set = self._choose_eviction_set(ticket, position, self._list_eviction_candidates(ticket, position))
+        # If the request must wait, explain why. Prefer a message that names the workers that could be evicted for it.
+        eviction_set = self._choose_workers_to_evict(ticket, position, self._list_eviction_candidates(ticket, position))
         eviction_reason = reason = ""
         if fitting_count != ticket.size:
             eviction_reason = self._explain_wait_for_eviction(ticket, eviction_set)
@@ -581,14 +602,14 @@ class QueuePlan:
         Returns infinity if the claims that have a time limit do not free enough resources.
         """
         claim_count = ticket.summary.reserves or 1
-        certain_ends = (end for end in self._expected_claim_ends() if end.is_certain)
+        certain_ends = (end for end in self._expected_claim_end_times() if end.is_certain)
         demand, binding = self._resolve_request_demand(ticket.request)
         grants = forecast_grants(self._stock_without_kept, certain_ends, demand, binding, self.now)
         starts = list(islice(grants, claim_count))
         return starts[-1].at if len(starts) == claim_count else math.inf
 
     def entries_starting_later_in_plan(self, other_plan: QueuePlan) -> Iterator[QueueTicket]:
-        """Yields the wait queue entries whose reservation starts later in `other_plan`, or is missing there."""
+        """Yields the waiting requests whose backfill reservations `other_plan` would delay or drop."""
         other_starts = {reservation.ticket: reservation.start for reservation in other_plan.position(None).reservations}
         return (
             reservation.ticket
@@ -600,25 +621,25 @@ class QueuePlan:
         """Returns a message that names the on-demand workers that a request is waiting for, or "" if there are none."""
         if eviction_set is not None and eviction_set.candidates:
             return eviction_set.wait_reason
-        # No worker can be evicted for the request yet. Look for workers that could be evicted once they have been idle
-        # for longer.
+        # No worker can be evicted for this request yet. But a job may evict a worker that has been idle for long
+        # enough, so look for workers that could become evictable in that way.
         position = self.position(ticket)
         all_candidates = self._list_eviction_candidates(ticket, position, as_worker=True)
-        later_set = self._choose_eviction_set(ticket, position, all_candidates)
+        later_set = self._choose_workers_to_evict(ticket, position, all_candidates)
         return describe_wait_for_idle_workers(later_set) if later_set is not None and later_set.candidates else ""
 
     def _describe_blocking_jobs(self, ticket: QueueTicket, position: QueuePosition) -> str:
-        """Returns a text that names the jobs that must end before a waiting on-demand worker can start.
+        """Tells the user which jobs keep an on-demand server from starting, for example "job 17 of alice".
 
-        Returns "" if the wait queue entry `ticket` is not for an on-demand worker, or if waiting for jobs would not
-        help.
+        Such a server can evict other on-demand servers, but must wait for jobs to end. Returns "" if `ticket` is
+        another kind of request, or if the request would not fit even after the jobs had ended.
         """
         is_on_demand_worker = bool(ticket.request.idle_limit_s)
         if not is_on_demand_worker:
             return ""
 
-        # `EvictionSet` finds the work whose end lets a request start soonest. To reuse that search, describe
-        # each job as a candidate for eviction. No job is actually evicted.
+        # The search for workers to evict also answers the question of which jobs must end. So wrap each job as an
+        # `EvictionCandidate`. No job is actually evicted.
         jobs: list[EvictionCandidate] = []
         for claim in filter(self._is_expected_to_end, self._end_predictor.claims.values()):
             name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
@@ -638,7 +659,10 @@ class QueuePlan:
         return join_truncated(descriptions, len(blocking.candidates))
 
     def _explain_why_waiting(self, ticket: QueueTicket, fitting_count: int) -> str:
-        """Returns a message that says why only `fitting_count` of a waiting request's claims can be granted now."""
+        """Returns a message that tells the user why a request must wait, when only `fitting_count` of its claims fit.
+
+        Either the node lacks free resources, or the free resources are reserved for other requests.
+        """
         demand, binding = self._resolve_request_demand(ticket.request)
         needed_count = ticket.size if ticket.is_before_0_3 else max(fitting_count + 1, ticket.summary.reserves)
         # Check whether the request would fit if nobody else were waiting. If not, the node really lacks resources, and
@@ -647,14 +671,15 @@ class QueuePlan:
         if allocated_count < needed_count:
             outcome = try_allocate(remaining, demand, binding)
             if isinstance(outcome, Shortage):
-                return self._describe_blocking_workers(ticket.request, needed_count) or shortage_text(outcome)
+                return self._describe_workers_blocking_request(ticket.request, needed_count) or shortage_text(outcome)
         return self.explain_reserved_for_others(ticket.request, ticket, needed_count)
 
-    def _describe_blocking_workers(self, request: ClaimRequest, claim_count: int) -> str:
+    def _describe_workers_blocking_request(self, request: ClaimRequest, claim_count: int) -> str:
         """Returns a message that names the permanent workers that block a request, or "" if there are none.
 
-        A permanent worker has a supervisor and no time limit, so it is not expected to release its resources. The
-        request needs `claim_count` identical claims.
+        A permanent worker is a server that has no time limit and is restarted whenever it exits. The user needs to know
+        about such workers, because waiting will not free their resources. The request needs `claim_count` identical
+        claims.
         """
         permanent_workers = list(filter(self._services.is_permanent_worker, self._claims_including_ended_workers))
         if not permanent_workers:
@@ -665,7 +690,8 @@ class QueuePlan:
         if not self.fits(idle_node, request, claim_count):
             return ""
 
-        # Find out which resource the last of the claims would lack if only the permanent workers were running.
+        # Simulate a node that runs only the permanent workers, and find out which resources the request would still
+        # lack.
         worker_allocations = (claim_to_allocation(claim, self._measurement.devices) for claim in permanent_workers)
         free_beside_workers = reduce(Stock.with_allocation, worker_allocations, idle_node)
         demand, binding = self._resolve_request_demand(request)
@@ -686,12 +712,13 @@ class QueuePlan:
         return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
 
     def explain_reserved_for_others(self, request: ClaimRequest, ticket: QueueTicket | None, claim_count: int) -> str:
-        """Returns the message for a request that would fit, but must leave the free resources to other requests.
+        """Returns a message that tells the user why a request must wait although enough resources are free.
 
-        `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
+        The resources are reserved either for the restart of a worker, or for a request ahead in the wait queue.
+        `ticket` is the request's own queue entry, if it has one, and `claim_count` is the number of claims that it
+        needs.
         """
-        # The free resources may be kept for another worker that is being restarted. Say so if that alone blocks the
-        # request.
+        # Check whether a reservation for another worker's restart blocks the request even at the front of the queue.
         replaced_worker = self._find_ended_worker_replaced_by(request)
         other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
@@ -701,7 +728,7 @@ class QueuePlan:
             worker = _describe_worker(other_workers[0])
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
-        # Name the first earlier wait queue entry for which resources are reserved or on offer.
+        # A request ahead in the queue is the cause. Name the first such request that has a reservation or an offer.
         blocker = next(self._earlier_entries_with_offer_or_reservation(ticket), None)
         message = _KEPT_FOR_OLDER_WAITER if ticket is None or ticket.is_before_0_3 else _RESERVED_FOR_WAITER_AHEAD
         if blocker is None:
@@ -721,15 +748,17 @@ class QueuePlan:
         return ticket in self._earlier_entries_with_offer_or_reservation(None)
 
     def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
-        """Returns which kind of earlier wait queue entry blocks a request for several claims that start together.
+        """Reports whether a gang (multi-node) request is blocked here by a request with which it could deadlock.
 
-        Two multi-node requests can deadlock, if each has reserved a node that the other needs. The waiting agent uses
-        the result to detect that. The result is `NONE` if the request's claims need not start together.
+        Suppose that request A has reserved node 1 and waits for node 2, while request B has reserved node 2 and waits
+        for node 1. The waiting agents detect this deadlock from the result, and one of them backs off.
+
+        Returns `NONE` if there is no such blocker, or if `ticket` is not a gang request.
         """
         if not ticket.is_gang_request:
             return BlockerKind.NONE
-        # Consider only the entries that may themselves be waiting for another node, because only they can cause a
-        # deadlock.
+        # Find the requests ahead that may be waiting for another node too: gang requests, and any request from shoal
+        # 0.2.
         blockers = [
             other
             for other in self._earlier_entries_with_offer_or_reservation(ticket)
@@ -738,7 +767,7 @@ class QueuePlan:
         if not blockers:
             return BlockerKind.NONE
 
-        # Report no blocker if the request would get no more claims even with an empty queue.
+        # The requests ahead are not to blame if an empty queue would give this request no more claims than it gets now.
         demand, binding = self._resolve_request_demand(ticket.request)
         count_with_empty_queue, _ = allocate_copies(self._free_stock, demand, binding, ticket.size)
         if count_with_empty_queue <= self.grantable[ticket]:
@@ -752,10 +781,10 @@ class QueuePlan:
         return fitting_count == claim_count
 
     def reserved_gpus(self) -> dict[int, QueueTicket]:
-        """Returns the GPUs that have free capacity but are held back for a waiting request or a worker's replacement.
+        """Returns the GPUs that have free capacity but are reserved for a waiting request or for a worker's restart.
 
-        The result maps each GPU's index to the wait queue entry for which the GPU is held back. Status listings show
-        these GPUs as "kept".
+        The result maps each GPU's index to the wait queue entry that has the reservation. Status listings show these
+        GPUs as "kept".
         """
         not_fully_claimed = {gpu.number for gpu in self._free_stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
         ticket_by_gpu: dict[int, QueueTicket] = {}
@@ -765,14 +794,14 @@ class QueuePlan:
                 for gpu_index in not_fully_claimed.intersection(allocation.gpus):
                     ticket_by_gpu[gpu_index] = reservation.ticket
 
-        # If a GPU is kept for the replacement of an ended worker, report the replacement instead of any reservation.
+        # A reservation for the restart of a worker takes precedence over any backfill reservation of the same GPU.
         for ended_worker, allocation in self._kept_resources_by_ended_worker.items():
             ticket_by_gpu |= dict.fromkeys(allocation.gpus, _build_queue_entry_for_replacement_worker(ended_worker))
         return ticket_by_gpu
 
 
 def _count_claims_by_start_time(claim_starts: Iterable[ResourcesAtTime], now: float) -> tuple[ForecastStart, ...]:
-    """Returns, for each expected start, the seconds until that start and how many claims will fit by then."""
+    """Summarises the forecast starts of a request's claims, as in "2 claims fit in 60 s, and 4 claims in 300 s"."""
     starts: list[ForecastStart] = []
     claims_so_far = 0
     for (start_at, is_certain), simultaneous in groupby(claim_starts, lambda start: (start.at, start.is_certain)):
@@ -786,9 +815,10 @@ def _describe_worker(claim: Claim) -> str:
 
 
 def _build_queue_entry_for_replacement_worker(ended_worker: EndedWorker) -> QueueTicket:
-    """Returns a placeholder wait queue entry for an ended worker's replacement, which has not requested a claim yet.
+    """Returns a placeholder wait queue entry for a worker that has exited and is about to be restarted.
 
-    Status listings use the entry to show for whom the ended worker's GPUs are reserved.
+    The worker's GPUs are reserved for the restart, but no real request exists yet. Status listings use the placeholder
+    to show who has the reservation.
     """
     claim = ended_worker.claim
     request = ClaimRequest(

@@ -42,8 +42,8 @@ _CLAIMS_FILE = "claims"
 _FENCE_FILE = "fence"
 # The number of fencing tokens that are reserved on disk at a time, so that a grant rarely needs an fsync.
 _FENCES_PER_RESERVATION = 1000
-# If appending to the change log takes longer than this, the disk counts as stalling. Writes then run in a thread for a
-# while, so that they do not block the event loop and gossip.
+# The latency, in seconds, above which an append to the claims' change log counts as a disk stall. After a stall, writes
+# run in a thread for a while, so that they do not block the event loop and gossip.
 _STALL_SECONDS = 0.1
 _USE_THREAD_AFTER_STALL_SECONDS = 600.0
 # The pause between two snapshots of all claims, in seconds per claim. More claims take longer to write, so a pause that
@@ -99,13 +99,16 @@ class ClaimStore:
         self._stalled_at = -math.inf
         self._last_snapshot_at = -math.inf
         self._highest_reserved_fence = 0
-        """Fencing tokens are reserved on disk in blocks. This is the highest token of the current block."""
+        """The highest fencing token that may be issued.
+
+        Tokens are reserved on disk in blocks, so that most grants need no fsync.
+        """
         self._logged_error = ""
         """The last write error that was logged. It is kept so that a repeated error is logged only once."""
 
     @property
     def is_snapshot_outdated(self) -> bool:
-        """True if the snapshot file of all claims is outdated, even if the change log has the missing changes."""
+        """True if the claims have changed since the last snapshot, even if the change log has those changes."""
         return self._state is not None and (self._has_log_entries or self._stored_revision < self._revision)
 
     async def write_snapshot_if_due(self) -> None:
@@ -152,7 +155,8 @@ class ClaimStore:
         self.mark_dirty()
         wanted_revision = self._revision
 
-        # Wait while another task is writing. A later write by another task may also store our changes (group commit).
+        # If another task is writing, wait for it. The next task to write stores the changes of all waiting tasks (group
+        # commit), so we may not have to write at all.
         while self._write_finished is not None and self._stored_revision < wanted_revision:
             await self._write_finished.wait()
         if self._stored_revision >= wanted_revision:
@@ -168,7 +172,7 @@ class ClaimStore:
         try:
             revision = self._revision
             claim_ids = self._stored_claim_ids
-            log_entry = None if whole else self._take_changes_as_log_entry()
+            log_entry = None if whole else self._pop_unsaved_changes_as_log_entry()
             was_appended = log_entry is not None and await write_in_thread(
                 self._state.append_change, _CLAIMS_FILE, log_entry
             )
@@ -176,8 +180,8 @@ class ClaimStore:
                 revision = self._revision
                 contents = self._get_contents()
                 claim_ids = {claim.claim_id for claim in contents.ledger}
-                # Treat the ids on disk as unknown until the snapshot is written, so that a failure leads to another
-                # snapshot.
+                # Mark the state on disk as unknown while the snapshot is being written. If this write fails, the next
+                # write is then a full snapshot too.
                 self._stored_claim_ids = None
                 self._stored_ended_ids = contents.ended_ids
                 self._unstored_claims.clear()
@@ -207,7 +211,7 @@ class ClaimStore:
         # Do not risk blocking the event loop if the disk has stalled recently.
         if started_at - self._stalled_at < _USE_THREAD_AFTER_STALL_SECONDS:
             return False
-        log_entry = self._take_changes_as_log_entry()
+        log_entry = self._pop_unsaved_changes_as_log_entry()
         if log_entry is None or not state.append_change(_CLAIMS_FILE, log_entry):
             return False
 
@@ -220,12 +224,14 @@ class ClaimStore:
         self._has_log_entries = True
         return True
 
-    def _take_changes_as_log_entry(self) -> dict[str, Any] | None:
-        """Returns the unstored changes as one entry for the change log; None if a full snapshot is needed instead.
+    def _pop_unsaved_changes_as_log_entry(self) -> dict[str, Any] | None:
+        """Packs all unsaved changes to the claims into one entry for the change log, and clears the list of changes.
 
-        When it returns an entry, this method updates the set `_stored_claim_ids` in place, and then sets that attribute
-        to None. The caller must restore the attribute once the entry is stored. If the append fails, the attribute
-        stays None, which makes the next write a full snapshot.
+        Returns None, and clears nothing, if a full snapshot must be written instead.
+
+        In case the append fails, this method sets `_stored_claim_ids` to None, which makes the next write a full
+        snapshot. The caller must keep a reference to that set, which is updated in place, and restore the attribute
+        after a successful append.
         """
         ledger, unclaimed_use_mb, ended_ids, _ = self._get_contents()
         stored_ids = self._stored_claim_ids
@@ -271,14 +277,14 @@ class ClaimStore:
             state.save(_FENCE_FILE, reserved_fence)
             self._highest_reserved_fence = reserved_fence
 
-        # Without a boot id, the agent cannot detect a reboot, and will load this file even after a loss of power. So
-        # sync every write, and use no change log.
+        # Some systems have no boot id, so the agent cannot detect a reboot, and will load this file even after a power
+        # failure. There, fsync every snapshot, and use no change log.
         if not self._clock.boot:
             state.save(_CLAIMS_FILE, snapshot)
             return
 
-        # Do not sync the snapshot, because a loss of power leads to a reboot, which discards the claims anyway. A
-        # random token ties the new change log to this snapshot.
+        # Skip the fsync, because a power failure leads to a reboot, which discards all claims anyway. Store a random
+        # token in both the snapshot and the new change log, so that a log is never replayed onto the wrong snapshot.
         token = os.urandom(8).hex()
         state.save(_CLAIMS_FILE, snapshot | {"changes": token}, False)
         state.open_change_log(_CLAIMS_FILE, token)
@@ -291,7 +297,11 @@ class ClaimStore:
         return stored
 
     def _read_stored_claims(self) -> StoredClaims:
-        """Reads the stored claims. If claims from the current boot were lost, the result pauses new grants."""
+        """Reads the claims that the agent's previous run has saved.
+
+        If the saved data is damaged, jobs may still be running whose claims are now unknown. The result then pauses new
+        grants for a while, so that their resources are not granted twice.
+        """
         self._highest_reserved_fence = load_and_decode_state(self._state, _FENCE_FILE, int) or 0
         no_claims = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
         state = self._state
@@ -323,19 +333,22 @@ class ClaimStore:
             snapshot = self._replay_change_log(snapshot, changes)
 
         shift = self._wall_clock_shift_since_snapshot(snapshot)
-        claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in snapshot["claims"][:MAX_CLAIMS]]
+        claims = [
+            self._correct_claim_times_for_clock_jump(Claim.from_plain(row), shift)
+            for row in snapshot["claims"][:MAX_CLAIMS]
+        ]
         last_fencing_token = int(snapshot["fence"])
         ended_ids = [str(claim_id) for claim_id in snapshot.get("ended", ())]
 
-        # After a reboot, discard all claims. The latest fencing tokens may not have reached the disk, so skip all
-        # tokens that were reserved in advance. No token is then issued twice.
+        # After a reboot, discard all claims. The last fencing tokens that were issued may not have reached the disk. To
+        # avoid issuing a token twice, continue after the block of tokens that was reserved in advance.
         if self._clock.has_rebooted(snapshot):
             empty_ledger = ClaimLedger((), max(last_fencing_token, self._highest_reserved_fence))
             return StoredClaims(empty_ledger, {}, [*ended_ids, *(claim.claim_id for claim in claims)])
 
-        # If the previous run had paused granting new claims, continue that pause, but never for longer than a new
-        # pause.
         unclaimed_use_mb = {name: int(mb) for name, mb in snapshot.get("foreign", {}).items()}
+        # The previous run may have paused granting claims, because it had lost stored claims. Continue that pause, for
+        # at most `GRANT_PAUSE_SECONDS`.
         paused_until = float(snapshot["paused_until"]) + shift if snapshot.get("paused_until") else 0.0
         ledger = ClaimLedger(claims, last_fencing_token)
         paused_until = min(paused_until, self._clock.unix() + GRANT_PAUSE_SECONDS)
@@ -344,8 +357,8 @@ class ClaimStore:
     def _wall_clock_shift_since_snapshot(self, snapshot: Any) -> float:
         """Returns by how many seconds the wall clock was set forward since `snapshot` was written, or 0 if unknown.
 
-        Setting the clock changes the machine's apparent boot time, which the snapshot stores as "zero". On a machine
-        without a clock battery, the change can be years.
+        For example, a machine without a clock battery may jump by years once NTP answers. The jump is measured by
+        comparing the machine's apparent boot time with the boot time in the snapshot (the key "zero").
         """
         can_compare_boot_times = self._clock.boot and "zero" in snapshot
         return self._clock.zero - float(snapshot["zero"]) if can_compare_boot_times else 0.0
@@ -368,9 +381,9 @@ class ClaimStore:
             snapshot["fence"] = max(snapshot["fence"], self._highest_reserved_fence)
         return snapshot
 
-    def _adjust_claim_times(self, claim: Claim, shift: float) -> Claim:
-        """Adds `shift` seconds to a claim's timestamps, and caps the remaining lease at the claim's TTL."""
-        claim = claim.with_times_shifted(shift)
+    def _correct_claim_times_for_clock_jump(self, claim: Claim, clock_jump_s: float) -> Claim:
+        """Adds `clock_jump_s` seconds to a claim's timestamps, and caps the remaining lease at the claim's TTL."""
+        claim = claim.with_times_shifted(clock_jump_s)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
 
 

@@ -26,8 +26,9 @@ _MIN_LOAD_PERCENT = 10
 # threshold is high because an otherwise idle GPU runs at its lowest clock speed, where drawing the screen alone can
 # cause a utilisation of over 30%.
 _MIN_LOAD_PERCENT_WITH_DESKTOP = 50
-# A process that both computes and draws graphics counts as a compute job if it uses at least this many MiB of GPU
-# memory. If the driver lists no processes, this much unclaimed memory on a GPU with a display also counts as a job.
+# The minimum GPU memory, in MiB, that distinguishes a compute job from a desktop program. It is used in two cases: -
+# for a process that both computes and draws graphics; - for the unclaimed memory of a GPU with a display, if the driver
+# lists no processes.
 _MIN_JOB_MB = 1024
 # Some drivers, including the oldest ones, list no processes. On a GPU without a display, we then assume that a job is
 # present if at least this many MiB are in use without a claim.
@@ -67,14 +68,15 @@ class UnclaimedComputeDetector:
         utilisation = condition.utilisation or 0
         has_job_load = bool(job_pids) and utilisation >= _min_utilisation_to_count_as_computing(condition, job_pids)
 
-        # The driver reports one load figure for the whole GPU. While the GPU is claimed, and shortly afterwards, that
-        # load may come from the claim's work. So blame unclaimed processes for the load only after that time.
+        # The driver reports only the total load of the GPU. While the GPU is claimed, and for `SETTLE_SECONDS`
+        # afterwards, that load may come from the claim's work. So do not attribute it to processes without a claim
+        # until then.
         self._unclaimed_since = math.inf if is_claimed else min(self._unclaimed_since, now)
         load_is_reliable_at = self._unclaimed_since + SETTLE_SECONDS
         if has_job_load and now >= load_is_reliable_at:
             self._computing_pids = frozenset(job_pids)
         else:
-            # Only forget the processes that are gone.
+            # Add no processes to the set of computing processes, but remove those that are gone.
             self._computing_pids &= job_pids
 
         # A job may pause briefly, so stop counting the processes as computing only after a long time without load.
@@ -84,7 +86,8 @@ class UnclaimedComputeDetector:
             self._computing_pids = frozenset()
             self._load_stopped_at = math.inf
 
-        # Record when one of the two timeouts above expires, because the result can change then.
+        # Record when the result can next change without a new measurement: when the load becomes attributable to
+        # processes without a claim, or when a job's pause has lasted too long.
         if has_job_load and now < load_is_reliable_at:
             self.next_update_at = load_is_reliable_at
         else:

@@ -23,10 +23,9 @@ _MAX_GPUS = 1024
 _SECTION = row_of({"taken": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GPUS), "usage": usage_from_plain}, 1)
 _UNCHECKED = Check(lambda value, _path: value)
 
-# The next three constants set the pause between two usage updates that this node gossips. The pause grows with the
-# number of other nodes that are sending updates. Every node relays every update several times, so a node's traffic
-# depends on the update rate of the whole cluster. These values keep the traffic below 5 kB/s with 100 busy nodes
-# (measured by `tests/bench/claim_gossip.py`).
+# The next three constants rate-limit this node's gossip about its resource usage. The pause between two updates grows
+# with the number of other nodes that are sending updates, because every node must relay the updates of all nodes.
+# These values keep a node's traffic below 5 kB/s with 100 busy nodes (measured by `tests/bench/claim_gossip.py`).
 _MIN_PAUSE_SECONDS = 0.2
 _PAUSE_SECONDS_PER_SENDER = 1.35
 _SENDERS_WITHOUT_EXTRA_PAUSE = 2

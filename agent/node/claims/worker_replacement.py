@@ -13,20 +13,20 @@ from ...protocol.worker_labels import FAULTY_GPU, NEAR_LIMIT
 from ..gpus import GpuDevice
 from .claim import Claim
 
-# A replacement worker is assumed to need this many times as long to load as the old worker did, because the
-# replacement's node may not have the model cached.
+# The safety factor for a replacement worker's load time. If the old worker took 60 s to load its model, 120 s are
+# allowed for the replacement, because its node may not have the model cached.
 _LOAD_FACTOR = 2
 # Extra seconds allowed for a replacement worker to start up, pass its readiness check, and become known by gossip.
 _MARGIN_SECONDS = 60.0
 
 
 def replacement_start_time(claim: Claim) -> float:
-    """Returns the time at which to start replacing a worker, so that the replacement is ready before the time limit.
+    """Returns the time at which to start a worker's replacement, so that it is ready before the worker's time limit.
+
+    The replacement never starts before half of the time limit has passed. Otherwise, with a short limit, each new
+    worker would itself be replaced at once.
 
     Returns infinity if the worker has no time limit, or has never been ready.
-
-    The worker always gets at least half of its allowed run time first. Otherwise, with a short time limit, each
-    replacement would itself be replaced at once.
     """
     if claim.time_s is None or claim.granted_at is None or claim.ready_at is None:
         return math.inf
