@@ -640,12 +640,8 @@ class QueuePlan:
 
         # The search for workers to evict also answers the question of which jobs must end. So wrap each job as an
         # `EvictionCandidate`. No job is actually evicted.
-        jobs: list[EvictionCandidate] = []
-        for claim in filter(self._is_expected_to_end, self._end_predictor.claims.values()):
-            name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
-            description = f"{name} of {claim.user or claim.uid}"
-            end = predict_claim_end(claim, self._measurement.devices, self.now)
-            jobs.append(EvictionCandidate(end.at, self.now, end.amounts, description, is_evictable=False))
+        job_claims = filter(self._is_expected_to_end, self._end_predictor.claims.values())
+        jobs = [self._wrap_job_as_eviction_candidate(claim) for claim in job_claims]
 
         # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
         freed_by_workers = (worker.amounts for worker in self._list_eviction_candidates(ticket, position))
@@ -657,6 +653,12 @@ class QueuePlan:
             return ""
         descriptions = [job.text for job in blocking.candidates[:_MAX_BLOCKERS_NAMED]]
         return join_truncated(descriptions, len(blocking.candidates))
+
+    def _wrap_job_as_eviction_candidate(self, claim: Claim) -> EvictionCandidate:
+        name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
+        description = f"{name} of {claim.user or claim.uid}"
+        end = predict_claim_end(claim, self._measurement.devices, self.now)
+        return EvictionCandidate(end.at, self.now, end.amounts, description, is_evictable=False)
 
     def _explain_why_waiting(self, ticket: QueueTicket, fitting_count: int) -> str:
         """Returns a message that tells the user why a request must wait, when only `fitting_count` of its claims fit.
@@ -718,14 +720,9 @@ class QueuePlan:
         `ticket` is the request's own queue entry, if it has one, and `claim_count` is the number of claims that it
         needs.
         """
-        # Check whether a reservation for another worker's restart blocks the request even at the front of the queue.
-        replaced_worker = self._find_ended_worker_replaced_by(request)
-        other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
-        front_of_queue = QueuePosition(self._stock_without_kept)
-        if other_workers and not self.fits(
-            self.resources_available_to_request(request, front_of_queue), request, claim_count
-        ):
-            worker = _describe_worker(other_workers[0])
+        restarting_worker = self._find_worker_restart_blocking_request(request, claim_count)
+        if restarting_worker is not None:
+            worker = _describe_worker(restarting_worker)
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
         # A request ahead in the queue is the cause. Name the first such request that has a reservation or an offer.
@@ -736,6 +733,19 @@ class QueuePlan:
         multiplier = f"{blocker.size} x " if blocker.size > 1 else ""
         user = blocker.request.user or blocker.request.uid
         return f"{message}: {user} waits for {multiplier}{blocker.request.demand}"
+
+    def _find_worker_restart_blocking_request(self, request: ClaimRequest, claim_count: int) -> Claim | None:
+        """Checks whether resources reserved for restarting workers would block `request` even in an empty queue.
+
+        If so, returns the old claim of the first such worker. Otherwise returns None.
+        """
+        replaced_worker = self._find_ended_worker_replaced_by(request)
+        other_workers = [ended.claim for ended in self._kept_resources_by_ended_worker if ended is not replaced_worker]
+        if not other_workers:
+            return None
+        front_of_queue = QueuePosition(self._stock_without_kept)
+        available = self.resources_available_to_request(request, front_of_queue)
+        return None if self.fits(available, request, claim_count) else other_workers[0]
 
     def _earlier_entries_with_offer_or_reservation(self, ticket: QueueTicket | None) -> Iterator[QueueTicket]:
         """Yields the wait queue entries ahead of `ticket` for which resources are reserved or on offer."""
