@@ -12,8 +12,10 @@ from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, ClaimDenied
 
 # The maximum number of claim requests from other agents whose ids this node remembers. An agent uses such an id to
-# withdraw a request that got no response.  The limit bounds memory use, and rarely matters, because a message that is
-# more than 5 s late is refused anyway. At worst, a withdrawn request's claim lasts until its lease expires.
+# withdraw a request that got no response.
+#
+# The limit bounds memory use, and rarely matters, because a message that is more than 5 s late is refused anyway. At
+# worst, a withdrawn request's claim lasts until its lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 

@@ -54,8 +54,10 @@ class PermanentWorkersFile:
         self._last_seen = {claim.fence: (claim, now) for claim in worker_claims}
 
         # During a shutdown, workers stop before the agent does, but must get their GPUs back after the reboot. So keep
-        # recently stopped workers in the file.  The exception is when a new worker has started. No shutdown is under
-        # way then, and the new worker may have taken the GPUs of the stopped workers.
+        # recently stopped workers in the file.
+        #
+        # The exception is when a new worker has started. No shutdown is under way then, and the new worker may have
+        # taken the GPUs of the stopped workers.
         has_new_worker = not self._last_seen.keys() <= previous.keys()
         if not has_new_worker:
             recently_seen = {

@@ -58,6 +58,7 @@ from .services import EndedWorker, ServiceTracker
 # in the queue.
 _MAX_RESERVATIONS = 16
 # Seconds for which a backfill reservation survives when processes without a claim take the GPU memory that it needs.
+#
 # Such use is often brief: a job that has just ended may not have freed its memory yet. If the use lasts longer, the
 # reservation is dropped, so that the node's other resources do not sit idle.
 _IGNORE_UNCLAIMED_USE_SECONDS = 30.0
@@ -490,8 +491,9 @@ class QueuePlan:
         ends = [end for _, end in position.turns]
         ends += [worker.expected_resource_release for worker in self._list_eviction_candidates(ticket, position)]
         # Pretend that a job with a backfill reservation ends as soon as it starts. Several large requests then all
-        # choose the node that empties first, instead of each draining a different node.  Do not pretend this for a
-        # prioritised worker, which is a server and runs for a long time.
+        # choose the node that empties first, instead of each draining a different node.
+        #
+        # Do not pretend this for a prioritised worker, which is a server and runs for a long time.
         for reservation in position.reservations:
             if not reservation.ticket.has_worker_priority:
                 ends += [

@@ -26,9 +26,9 @@ _MIN_LOAD_PERCENT = 10
 # threshold is high because an otherwise idle GPU runs at its lowest clock speed, where drawing the screen alone can
 # cause a utilisation of over 30%.
 _MIN_LOAD_PERCENT_WITH_DESKTOP = 50
-# The minimum GPU memory, in MiB, that distinguishes a compute job from a desktop program. It is used in two cases: -
-# for a process that both computes and draws graphics; - for the unclaimed memory of a GPU with a display, if the driver
-# lists no processes.
+# The minimum GPU memory, in MiB, that distinguishes a compute job from a desktop program. It is used in two cases:
+# - for a process that both computes and draws graphics;
+# - for the unclaimed memory of a GPU with a display, if the driver lists no processes.
 _MIN_JOB_MB = 1024
 # Some drivers, including the oldest ones, list no processes. On a GPU without a display, we then assume that a job is
 # present if at least this many MiB are in use without a claim.

@@ -25,6 +25,7 @@ _UNCHECKED = Check(lambda value, _path: value)
 
 # The next three constants rate-limit this node's gossip about its resource usage. The pause between two updates grows
 # with the number of other nodes that are sending updates, because every node must relay the updates of all nodes.
+#
 # These values keep a node's traffic below 5 kB/s with 100 busy nodes (measured by `tests/bench/claim_gossip.py`).
 _MIN_PAUSE_SECONDS = 0.2
 _PAUSE_SECONDS_PER_SENDER = 1.35
