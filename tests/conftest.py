@@ -65,11 +65,15 @@ def pytest_collection_finish():
 
 
 class FakeMachine:
-    """Fake hardware measurements, for tests of how a node grants claims on its resources.
+    """Stands in for a node's hardware detection, in tests of how the node grants claims on its resources.
 
-    The constructor takes the node's labels, and `gpus` as a list of devices or as a number of 24 GiB GPUs. A test may
-    change three attributes: `gpus` (the devices), `free_mb` (the available memory) and `gone` (the ids of the GPUs that
-    have disappeared).
+    `gpus` is a list of GPU objects, or just a number of 24 GiB GPUs. `labels` are the node's labels.
+
+    To simulate a hardware change, a test sets one of these attributes:
+
+    - `gpus` is the list of GPU objects.
+    - `free_mb` is the available main memory in MiB.
+    - `gone` is the set of ids of the GPUs that have disappeared.
     """
 
     def __init__(self, gpus=0, labels=()):
@@ -96,5 +100,5 @@ class FakeMachine:
 
 @pytest.fixture(scope="session")
 def machine_with():
-    """Returns the class of fake hardware. Call it with a number or a list of GPUs, and optionally with node labels."""
+    """Returns the class that fakes a node's hardware. For example, `machine_with(2)` is a machine with two GPUs."""
     return FakeMachine

@@ -61,7 +61,11 @@ def pytest_runtest_makereport(item, call):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item):
-    """Restarts the timeout for a test's teardown. Aborts the session if the test has left `trio.run` unfinished."""
+    """Restarts the timeout, so that it also covers the test's teardown.
+
+    If the test could not be cancelled and `trio.run` is still active, no later test can use trio. The whole pytest
+    session is then aborted.
+    """
     if _is_in_trio():
         item.session.shouldfail = f"{item.name} could not be cancelled, so trio cannot run another test"
     if settings := item.stash.get(_SETTINGS, None):
@@ -70,9 +74,9 @@ def pytest_runtest_teardown(item):
 
 
 def _is_in_trio():
-    """Returns True inside `trio.run`.
+    """Returns True if the caller is running inside `trio.run`.
 
-    The check is written out, because the oldest trio version that shoal supports lacks `in_trio_run`.
+    This replaces trio's own `in_trio_run`, which the oldest supported version of trio lacks.
     """
     try:
         trio.current_time()
@@ -82,11 +86,11 @@ def _is_in_trio():
 
 
 def _make_trio_safe_alarm_handler(raise_timeout):
-    """Wraps `raise_timeout`, the SIGALRM handler of pytest-timeout, so that trio tasks can clean up after a timeout.
+    """Returns a SIGALRM handler that fails a timed-out test, but still lets the test's trio tasks clean up.
 
-    If the timeout exception were raised inside trio's own code, trio would crash without unwinding its tasks. So the
-    first time that an alarm interrupts trio's code, the wrapper raises the exception later, from an event loop
-    callback.
+    `raise_timeout` is pytest-timeout's own handler, which raises an exception wherever the program happens to be.
+    Inside trio's scheduler, that exception would crash trio without unwinding its tasks. So the first time that an
+    alarm interrupts trio's own code, the new handler defers `raise_timeout` to an event loop callback.
     """
     has_cancelled_tasks = False
 

@@ -50,7 +50,8 @@ def calls() -> str:
 def _format_call_arguments(call: Any) -> str:
     """Returns the argument names of an API call as Markdown, with the required arguments in bold.
 
-    If the call takes all resource arguments (CPUs, memory and so on), the single word "demand" replaces them.
+    Several calls take the same five resource arguments (`cpus`, `memory` and so on). To keep the manual short, these
+    five are abbreviated as "demand".
     """
     from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.http.openapi import documented_arguments
@@ -87,8 +88,8 @@ def openapi() -> str:
             return json.dumps(value)
         lines = []
         for key, item in value.items():
-            # Each path and each schema should get its own line. The schemas are nested one level deeper, under
-            # "components", so do not count that level.
+            # In the OpenAPI file, each path and each schema should get its own line. Schemas are nested one level
+            # deeper than paths, under the key "components", so that key does not use up a level of `depth`.
             item_depth = depth if key == "components" else depth - 1
             lines.append(f"{json.dumps(key)}: {format_json(item, item_depth)}")
         return "{\n" + ",\n".join(lines) + "\n}"

@@ -91,9 +91,10 @@ RANK_KEY_MEANINGS = {
 
 
 def _list_rank_key_names(policy, scorer) -> list[str]:
-    """Returns the names of the criteria by which nodes are ranked under this policy, most important first.
+    """Returns the names of the criteria by which placement ranks nodes under `policy`, most important first.
 
-    Some criteria apply only to certain requests. To list as many as possible, this function uses a mock as the request.
+    Placement uses some criteria only if the request has certain options. The request here is a `Mock`, whose attributes
+    are truthy by default, so that most of these criteria are included.
     """
     from shoal.placement.rules.rank_keys import rank_keys
 
@@ -107,8 +108,8 @@ def rank_keys() -> str:
     from shoal.placement.rules.need_score import NeedBasedScorer
 
     names = _list_rank_key_names(Policy.agent, Mock(spec=NeedBasedScorer))
-    # Add three ranking criteria that are missing from `names`. Each applies to a different kind of request, so no
-    # single sample request could produce them all.
+    # Insert by hand the ranking criteria that the mock request did not trigger. These three apply to different kinds of
+    # request, so no single request could trigger them all.
     names[2:2] = "packing", "spreading", "gpus_free"
     names.insert(2, "transient")
     names[:0] = "real_gpu", "minor_card"
@@ -136,8 +137,8 @@ def score_terms() -> str:
     def format_points(points: dict[str, int]) -> str:
         return ", ".join(f"{name} {number}" for name, number in points.items())
 
-    # A node scores points for supporting TurboQuant, and the number depends on the task's context length. Take the
-    # highest and the lowest numbers, to show their range in the manual.
+    # The score has a bonus for nodes that support TurboQuant, which compresses an LLM's KV cache. The bonus depends
+    # on the task's context length, so look up its largest and smallest values for the manual.
     _, most_verified, most_announced = apple_turboquant.TURBOQUANT_POINTS[0]
     _, least_verified, least_announced = apple_turboquant.TURBOQUANT_POINTS[-1]
     turboquant = (

@@ -75,10 +75,10 @@ _ITEMS = {
 
 
 def _describe_struct_fields(module):
-    """Returns a text such as "id 16, port u16" for each `struct.Struct` in a module, by the struct's name.
+    """Describes the binary layout of each `struct.Struct` constant in a module, for the protocol's documentation.
 
-    The field names come from the trailing comment of the struct's definition. Structs without such a comment are
-    skipped.
+    For example, `_PEER = struct.Struct(">16sH") # id, port` gives `{"PEER": "id 16, port u16"}`. The field names come
+    from the trailing comment, and structs without such a comment are skipped.
     """
     layouts = {}
     for name, comment in re.findall(r"\n_(\w+) = struct\.Struct\(.*\)  # (.*)", inspect.getsource(module)):
@@ -129,7 +129,10 @@ def item_types():
 
 
 def vitals_row():
-    """Returns a sentence that lists the fields of a node's gossiped measurements, each with its width in bits."""
+    """Returns the manual's list of the load measurements in a gossip packet, with the size of each in bits.
+
+    The text begins with "`counter` 32, `load1_centi` 24".
+    """
     fields = [("counter", 8 * vitals.COUNTER_BYTES), *((field.name, field.bits) for field in vitals._FIELDS)]
     return ", ".join(f"`{name}` {bits}" for name, bits in fields) + "."
 
@@ -139,7 +142,10 @@ def section_kinds():
 
 
 def limits():
-    """Yields a table row (what is limited, the limit) for each limit on the load that other nodes can cause."""
+    """Yields the rows of the manual's table of gossip rate limits and size limits, as (description, value).
+
+    These limits protect a node from being overloaded by other nodes. The values are read from the code.
+    """
     yield "size of a stream frame", f"{codec.MAX_STREAM_BYTES >> 20} MiB"
     yield "part of a long message that is applied in one turn", f"{item_parser.SLICE_BYTES >> 10} KiB"
 

@@ -109,10 +109,13 @@ def _is_keyword_only_marker(node):
 
 
 def _find_possible_mutations(source):
-    """Returns all possible mutations of the source code, grouped by the span of text that they change.
+    """Returns all possible mutations of the source code, as a dict from a span of text to the mutations of that span.
 
-    Each mutation is a tuple (operator, node number, variant number). The node number says which node of the syntax tree
-    to change. The variant number selects one of the changes that the operator can make there.
+    Each mutation is a tuple of three values:
+
+    - the mutation operator, such as "replace `<` by `<=`";
+    - the index of the syntax tree node to change;
+    - which variant to use, if the operator can change that node in several ways.
     """
     operators = [_DropCondition(), *(OperatorProvider()[name]() for name in OPERATORS)]
     places = defaultdict(list)

@@ -43,9 +43,9 @@ class Scratch:
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
         (packages / "shoal").symlink_to(self.tree)
-        # Let the new virtual environment import the third-party libraries of the current one. The unmutated shoal does
-        # not become importable: it is installed through a .pth file, and Python does not process .pth files
-        # recursively.
+        # Add the current environment's site-packages to the new virtual environment, so that it finds the third-party
+        # libraries. This does not expose the original, unmutated shoal. That package is installed through a .pth file
+        # of its own, and Python does not follow nested .pth files.
         (packages / "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n")
         # Create the `shoal` command, which pip would otherwise have installed.
         script = self._python.with_name("shoal")

@@ -43,9 +43,10 @@ def _is_dict_with_key(value, key):
 
 
 class PretendReader:
-    """A fake read-only file system, built from a dict that maps absolute paths to their contents.
+    """Stands in for the file system (/proc, /sys and so on) in tests of hardware detection.
 
-    Parent directories exist implicitly, and symbolic links are followed.
+    It is read-only, and is built from a dict that maps absolute paths to their contents. Parent directories exist
+    implicitly, and symbolic links are followed.
     """
 
     def __init__(self, description):
@@ -143,9 +144,10 @@ class PretendReader:
 
 
 class PretendNvml:
-    """A fake of NVIDIA's management library (NVML), whose results come from the `nvml:` keys of a dict.
+    """Stands in for NVIDIA's management library (NVML), so that GPU detection can be tested without a GPU.
 
-    A result is a plain value, an NVML error code, a Python exception, or raw bytes.
+    The test supplies a dict of canned results, such as `{"nvml:nvmlDeviceGetName(0)": "L4"}`. A result can also be an
+    NVML error code, a Python exception, or raw bytes.
     """
 
     def __init__(self, description):
@@ -157,7 +159,7 @@ class PretendNvml:
         self._absent = module is None or (isinstance(module, Mapping) and "error" in module)
 
     def call(self, name, *arguments, version=None):
-        """Returns or raises the configured result of the NVML function `name` for these arguments."""
+        """Simulates a call of the NVML function `name`, by returning or raising the test's canned result for it."""
         if self._absent:
             raise NvmlFault(LIBRARY_NOT_FOUND)
         if name in self._missing or version in self._missing:
@@ -171,8 +173,8 @@ class PretendNvml:
         if key in self._calls:
             return self._decode_result_or_raise(self._calls[key])
 
-        # The machine's description has no result for this call, so use a default. If the description has no NVML
-        # results at all, behave as if the library were not installed.
+        # The test has no canned result for this call, so fall back to a default. If the test has no NVML results at
+        # all, initialisation fails as if the library were not installed.
         if name == "nvmlInit":
             if not self._calls:
                 raise NvmlFault(LIBRARY_NOT_FOUND)
@@ -229,9 +231,10 @@ def decode_file_content(value):
 
 
 def replay_function_result(description, *names):
-    """Returns or raises the result that the machine's description gives for a function, under the key `call:NAME`.
+    """Simulates a system call such as `os.uname`, by returning or raising the canned result from a test's dict.
 
-    The first of `names` that has such a key is used. Raises LookupError if none has.
+    The result for `os.uname` is stored in `description` under the key "call:os.uname". `names` are alternative names
+    for the call, which are tried in order. Raises LookupError if there is no result for any of them.
     """
     for name in names:
         key = f"call:{name}"
@@ -246,17 +249,21 @@ def replay_function_result(description, *names):
 
 
 class Pretend:
-    """A simulated machine for hardware detection, built from a dict of its files and system call results.
+    """Stands in for a real machine in tests of hardware detection. It is built from a dict of canned data.
 
     `reader` is the fake file system. `facades` has fakes of all other system interfaces, such as NVML and running
     programs.
     """
 
     def __init__(self, given):
-        """Builds the fakes from `given`, the dict that describes the machine."""
+        """Builds a fake file system and fake system calls, on which hardware detection can run in a test.
+
+        `given` holds the canned data. For example, the key "/proc/cpuinfo" gives a file's text, and "cmd:uname -m"
+        gives a command's output.
+        """
         self.given = dict(given)
-        # Hardware detection runs a program only if its file exists, so create a file for each command in the
-        # description. Commands that begin with `nvidia-smi --query` get no file.
+        # Hardware detection runs a program only if its executable exists. So create an empty executable for each
+        # command that has canned output, except for `nvidia-smi --query...`.
         for key in given:
             if key.startswith("cmd:") and not key.startswith("cmd:nvidia-smi --query"):
                 program = key[4:].split()[0]
@@ -314,8 +321,12 @@ class Pretend:
         return HttpAnswer(status=response["status"], json=body)
 
     def _fake_run_program(self, argv, **limits):
-        """Returns or raises the result that the machine's description gives for this command line."""
-        # The description may name the program with or without its directory.
+        """Stands in for running a subprocess: returns the test's canned output for the command line `argv`.
+
+        The canned result may also be an OS error or a timeout, which is raised. A command without a canned result
+        raises ENOENT.
+        """
+        # The test may have stored the result under "cmd:uname -m" or under "cmd:/usr/bin/uname -m", so try both forms.
         program_name = argv[0].rpartition("/")[2]
         keys = ("cmd:" + " ".join([program, *argv[1:]]) for program in (program_name, argv[0]))
         result = next((self.given[key] for key in keys if key in self.given), {"errno": "ENOENT"})

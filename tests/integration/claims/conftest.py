@@ -106,18 +106,20 @@ class Lab:
         return self[name]._handle.claims
 
     def held(self):
-        """Returns the ids of the claims that each node has granted, by node name. Nodes without claims are omitted.
+        """Returns the ids of the active claims on each node, such as `{"b": ["c1"]}`. Nodes without claims are omitted.
 
-        The ids come from each node's own accounting, not from gossip.
+        The ids are read directly from each agent, so gossip delays do not affect them.
         """
         held = {name: [claim.claim_id for claim in self.books(name).ledger] for name in self._agents}
         return {name: ids for name, ids in held.items() if ids}
 
     def waiting(self):
-        """Returns the claim ids of all requests that are waiting for resources in some node's wait queue.
+        """Returns the claim ids of all requests that are waiting for resources anywhere in the test cluster.
 
-        Identical requests share one queue entry, but each has its own id in the result. If a queue entry has outlived
-        all of its requests, the entry's id is included, so that tests notice the leak.
+        If three identical requests wait, they share one entry in a node's wait queue, but the result has all three ids.
+
+        A queue entry that no request uses any more is a leak. Its id is included too, so that the test notices the
+        leak.
         """
         queue_entries = [entry.request for name in self._agents for entry in self.books(name).wait_queue]
         queued_group_ids = {entry.ticket for entry in queue_entries}
@@ -137,10 +139,10 @@ class Lab:
             await trio.sleep(0.005)
 
     async def until_empty(self):
-        """Waits until no node has a claim or a wait queue entry, and fails the test after 5 s.
+        """Waits until all claims are released and all wait queues are empty. Fails the test after 5 s.
 
-        A leaked claim or queue entry would eventually expire by itself. The timeout is short so that this cannot hide
-        the leak.
+        The timeout is short on purpose. With a longer wait, a leaked claim or queue entry would expire by itself, and
+        the test would miss the leak.
         """
         with trio.move_on_after(5):
             await self.until(lambda: not self.held() and not self.waiting())

@@ -39,8 +39,8 @@ def running_cluster(directory, labels_by_name):
     - `finished(result)` runs `result` if it is a coroutine, and returns the value. With it, a test can call blocking
       and async clients in the same way.
     """
-    # Reset the logging configuration. After another test has used `capture_logs`, the agents would otherwise log into
-    # the JSON output of the commands under test.
+    # Reset the logging configuration, which an earlier test may have changed with `capture_logs`. Otherwise the agents'
+    # log lines would get mixed into the JSON output of the commands under test.
     structlog.reset_defaults()
     with contextlib.ExitStack() as stack:
         agents = _start_agents_and_wait_for_gossip(stack, directory, labels_by_name)
@@ -81,8 +81,8 @@ def _start_agents_and_wait_for_gossip(stack, directory, labels_by_name):
     for name, labels in labels_by_name.items():
         agents.append(stack.enter_context(agent_thread(directory, name, labels, seeds=agents)))
 
-    # Every test node has the label "lab", so this requirement matches a node once its labels have arrived.
-    # `has(node.age)` also waits for the node's measurements.
+    # Wait until each agent knows the labels and the measurements of all nodes. In the requirement, "lab" is a label
+    # that every test node has, and `has(node.age)` becomes true once a node's measurements have arrived.
     for agent in agents:
         agent.wait(len(labels_by_name), PATIENCE, requirement="lab, has(node.age)")
     return agents

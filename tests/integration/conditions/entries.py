@@ -63,9 +63,9 @@ def lacks_task_or_requirement(condition):
 
 
 def move_copies_to_count_option(arguments):
-    """Returns the arguments with the key `copies` (the number of nodes wanted) moved to `options["count"]`.
+    """Returns a copy of a request's arguments in which `{"copies": 3}` has become `{"options": {"count": 3}}`.
 
-    Read-only calls such as `find` expect the number there. The original dict is not changed.
+    Test cases give the number of wanted nodes as `copies`, but read-only calls such as `find` expect it in `options`.
     """
     arguments = dict(arguments)
     if "copies" in arguments:
@@ -77,15 +77,19 @@ def move_copies_to_count_option(arguments):
 
 
 def call_library_function(function, node_format, cluster, arguments):
-    """Calls a function of `shoal.placement` on the cluster's nodes, and returns the chosen nodes and warnings.
+    """Calls a function of `shoal.placement` on the test cluster's nodes. Returns the chosen nodes and the warnings.
 
-    `node_format` says how the nodes are passed: as a cluster snapshot ("view"), as that snapshot's node records
-    ("records"), or as the result of `Client.members()` ("members").
+    The library accepts its nodes in three formats, and `node_format` selects one:
+
+    - "view" is an agent's snapshot of the cluster.
+    - "records" is the plain collection of nodes in that snapshot.
+    - "members" is the result of `Client.members()`.
     """
     nodes = cluster.nodes[node_format]
     task_or_requirement, keywords = _convert_to_library_arguments(function, arguments)
 
-    # `reasons_against` checks a single node, which counts as chosen if there is no reason to exclude it.
+    # The function `reasons_against` does not choose nodes, but says why one given node is unsuitable. Call it for each
+    # node, and count a node as chosen if the function finds no reason.
     if function is placement.reasons_against:
         return Outcome([node.name for node in nodes if not function(node, task_or_requirement)], warnings=None)
 
@@ -117,10 +121,10 @@ def _convert_to_library_arguments(function, client_arguments):
 
 
 def can_run_on_client_nodes(condition):
-    """Returns True if the test case can run with a node list that comes from `Client.members()`.
+    """Returns True if the test case can be run on the node list that `Client.members()` returns.
 
-    Some test cases need to know how much of each node's resources is already claimed. The placement library refuses to
-    evaluate those cases on such a list.
+    That list does not say how much of each node's resources is already claimed. The placement library refuses requests
+    that need this information, so their test cases are excluded.
     """
     return condition.way not in ("amount of a Task", "amount in a field", "model of a map")
 
@@ -153,13 +157,13 @@ def call_query_method(method, client_type, cluster, arguments):
     client_method = getattr(cluster.handles[client_type], method)
     result = cluster.finished(client_method(**move_copies_to_count_option(arguments)))
 
-    # Detect a request that states its resources twice: in a `Task` object, and in a keyword such as `cpus`. For such a
-    # request, the test does not check the warnings of the methods `situation` and `explain`.
+    # If a request has both a `Task` object and a resource keyword such as `cpus=2`, the keyword may override the task's
+    # resources. For such a request, do not check the warnings of the client methods `situation` and `explain`.
     has_task_object = isinstance(arguments.get("task"), placement.Task)
     replaces_task_amounts = has_task_object and not set(AMOUNTS).isdisjoint(arguments)
     if method == "situation":
-        # The method `situation` returns a placement request without choosing nodes. Pass that request to the placement
-        # library to get the nodes.
+        # `Client.situation` only prepares the input for a placement decision, and chooses no nodes itself. To get nodes
+        # that the test can check, run the placement here with that input.
         decision = placement.select_best_node(cluster.nodes["members"], result)
         return Outcome(node_names(decision.chosen), None if replaces_task_amounts else decision.warnings)
     if method == "explain":
@@ -217,10 +221,10 @@ def call_place_method_with_claim(cluster, arguments):
 
 
 def call_for_each_node(call, cluster, arguments):
-    """Makes the same request to each node in turn, using the function `call`, and merges the results.
+    """Sends the same request to each test node in turn, using `call`. Returns the nodes that accepted, and warnings.
 
-    The node "nas" is skipped. That node is configured to refuse work unless the request asks for it, and a request
-    addressed to the node would always count as asking.
+    The test node "nas" is skipped. It must refuse all work that does not explicitly ask for it. A request sent directly
+    to "nas" does ask for it, so the node would accept work that the test case expects it to refuse.
     """
     nodes = [node for node in LABELS if node != "nas"]
     outcomes = [call(cluster, {**arguments, "node": node}) for node in nodes]
@@ -268,8 +272,8 @@ def _reserve_method_entry_points():
 
 def _claim_method_entry_points():
     """Yields a test adapter for each method of the blocking client that makes a claim, except the `reserve` methods."""
-    # The methods `claim` and `hold` ask one given node for resources, so call them once for each node.
-    # `call_for_each_node` never tries the node "nas", so skip the test cases that ask for that node.
+    # The methods `claim` and `hold` ask one given node for resources, so the adapter calls them once for each node. The
+    # adapter leaves out the test node "nas", so test cases that ask for "nas" are skipped.
     for method, call in (("claim", call_claim_method), ("hold", call_hold_method)):
         yield Entry(
             f"method {method}",
@@ -358,8 +362,9 @@ def run_shoal_command(command, cluster, arguments):
 def can_be_given_as_flags(condition):
     """Returns True if the test case's request can be written as command-line flags.
 
-    Some test cases expect both a task's own requirement and the argument `require` to apply. They are excluded, because
-    on the command line `--require` replaces the task's requirement. Other tests cover that behaviour.
+    In Python, a request can have one requirement inside its task and a second in `require`, and both apply. On the
+    command line, `--require` replaces the task's requirement instead. Test cases that rely on both are therefore
+    excluded; other tests cover the replacement.
     """
     return has_json_arguments(condition) and condition.way != "the task's beside require"
 
@@ -406,8 +411,11 @@ class Composed(BaseException):
 def reserve_nodes_for_job(kind, cluster, arguments):
     """Returns the nodes that a job would get, and the warnings, without running the job.
 
-    `kind` is "function submit", "command submit" or "command exec". The submission is intercepted once shoal has built
-    the job's specification. The job's resource request is then sent to the agent, as the job queue would send it.
+    `kind` says how the job is submitted: "function submit" (from Python), "command submit" (`shoal submit`) or "command
+    exec" (`shoal exec`).
+
+    Mocks abort the submission as soon as shoal has built the job's specification. This function then requests the job's
+    resources from the agent, in place of the job queue.
     """
 
     def abort_with_job_spec(*call_arguments):
@@ -458,6 +466,7 @@ def can_be_supervised(condition):
 
 
 def job_and_supervisor_entry_points():
+    """Yields a test adapter for each way to submit a job, and one for `Client.supervise`, which runs a service."""
     takes = ("require", "node", "options", "copies", *AMOUNTS)
     for kind in ("function submit", "command submit", "command exec"):
         call = functools.partial(reserve_nodes_for_job, kind)

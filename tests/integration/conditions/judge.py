@@ -25,8 +25,9 @@ LABELS = {
     "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
     "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
-    # The node "nas" is configured to accept only work that explicitly asks for it. No node has better hardware, and
-    # "nas" has a rack of its own, so a bug that ignores this restriction would send other work there.
+    # The node "nas" is configured to accept only work that explicitly asks for it. It gets the best hardware and a rack
+    # of its own, which makes it attractive to placement. If shoal ignored the restriction, ordinary work would
+    # therefore land on "nas", and a test would fail.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
 # Extra configuration sections for some of the agents, by node name.
@@ -79,9 +80,10 @@ class Condition(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The names of the nodes that shoal chose, one for each requested copy, and the warnings that it gave.
+    """The result of a request for nodes in a test: the names of the chosen nodes, and the warnings that shoal gave.
 
-    `warnings` is None if the call's result cannot carry warnings.
+    If the request asked for three copies of the work, `names` has three entries. `warnings` is None for calls that have
+    no way to return warnings.
     """
 
     names: Sequence[str]

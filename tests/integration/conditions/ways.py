@@ -48,8 +48,9 @@ TERMS = {
     "runtime(ray)": match_no_node,
     "gpu[vendor=amd]": match_no_node,
 }
-# Requirements on prices and on version prefixes, each with a predicate for the correct node. Comparing these labels as
-# plain strings or integers would choose a different node.
+# Maps requirements on decimal prices and on version prefixes to a predicate for the correct node. For example,
+# "kernel=6.1" must match the version 6.1.5 but not 6.12.3. Comparing these labels as plain strings or integers would
+# choose a different node.
 VALUES = {
     "price<=0.50": make_equality_predicate("price", "0.45"),
     "price<0.1": match_no_node,
@@ -83,8 +84,9 @@ def requirement_conditions():
         for task in ("compile", infer_requirements("compile"), Task(requirement=ALWAYS), parse_requirement(ALWAYS)):
             yield Condition("require beside a task", {"task": task, "require": text}, is_correct_node)
 
-    # The argument `task` also accepts a description in English. Pass the requirement there, first alone and then inside
-    # a sentence. shoal may ignore a requirement inside a sentence, but must then warn about it.
+    # The argument `task` also accepts a description in English. Test the requirement as the whole description
+    # ("rack=b"), and inside a sentence ("compile it on rack=b"). In a sentence, shoal may ignore the requirement, but
+    # must then give a warning.
     for text, is_correct_node in TERMS.items():
         yield Condition("requirement as text", {"task": text}, is_correct_node)
         yield Condition("requirement as description", {"task": {"description": text}}, is_correct_node)
@@ -106,7 +108,8 @@ def requirement_conditions():
 
 def resource_amount_conditions():
     """Yields test cases that request CPUs, memory, GPUs or a custom resource, in each possible syntax."""
-    # With the factor 1, the large node "box" has enough resources. With the factor 32, no node has enough.
+    # Test each amount twice. Multiplied by 1, it fits on the large test node "box". Multiplied by 32, it fits on no
+    # node.
     for factor in (1, 32):
         cpus = 12 * factor
         gib = 20 * factor
@@ -219,9 +222,11 @@ def placement_option_conditions():
         "prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, make_equality_predicate("bays", 2)
     )
 
-    # The work already runs on "desk" (rack a) and on "box" (rack c), so spreading it over racks must choose rack b. The
-    # argument `only` below limits this test case to library functions, API calls and some client methods.
+    # Spread work over racks when it already runs on the nodes "desk" (rack a) and "box" (rack c). The next copy must go
+    # to rack b.
     options = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
+    # `only` filters the test adapters by name. These two substrings select the library functions, the API calls and
+    # some client methods.
     yield Condition(
         "spread beside placed", {"options": options}, make_equality_predicate("rack", "b"), only=(" of ", "call ")
     )
@@ -232,8 +237,9 @@ def placement_option_conditions():
         arguments = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
         yield Condition("fallback", arguments, make_equality_predicate("rack", rack))
 
-    # Require the nonexistent rack y, with the racks b and c as fallbacks. Only rack c has the hardware that the
-    # description names, so shoal must skip rack b.
+    # Test that a fallback requirement does not override the hardware in a task's description. Rack y does not exist, so
+    # shoal tries the fallbacks, rack b and then rack c. Only rack c has an L40 GPU or an arm64 CPU, so shoal must skip
+    # rack b.
     for description in ("train on an L40", "compile it on arm64"):
         arguments = {"task": description, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
         yield Condition(f"fallback beside {description}", arguments, make_equality_predicate("rack", "c"))

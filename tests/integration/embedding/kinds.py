@@ -86,14 +86,14 @@ KINDS = [
 
 
 class Caller:
-    """Gives any type of client or embedded agent the same async interface, so that one test can run on all types.
+    """A test wrapper that gives sync and async clients the same async interface, so that one test can run on all.
 
-    Blocking methods become async methods. A method that returns an iterator becomes an async context manager, which
-    yields an async function for fetching the next item.
+    For example, `await caller.members()` works whether or not the wrapped client's `members` is async. A method that
+    returns an iterator becomes an async context manager, which yields an async function for fetching the next item.
 
-    `kind` describes the type of client. Only the methods in `kind.awaited`, which are documented as async, are awaited
-    on the wrapped object. `loop` is the module `asyncio` or `trio`. The attribute `called` collects the names of the
-    methods that the test has used.
+    - `kind` describes the type of client or embedded agent. Only the methods in `kind.awaited` are treated as async.
+    - `loop` is the module `asyncio` or `trio`.
+    - `called` collects the names of the methods that the test has used.
     """
 
     def __init__(self, kind, loop):
@@ -139,9 +139,9 @@ class Caller:
         return function(*args)
 
     async def waited(self, method, *args):
-        """Calls `method`, which is async for an async client and blocking otherwise, and returns the result.
+        """Calls a method of an object that the client has returned, such as a claim, and returns the result.
 
-        Use this function for the methods of objects that the client has returned, such as claims.
+        Such a method is async if the client is async, and blocking otherwise. This helper handles both cases.
         """
         if self.is_async:
             return await method(*args)

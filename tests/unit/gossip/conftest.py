@@ -69,9 +69,9 @@ class Kit:
         return Identity(node_id=self.id(number), generation=generation, boot_id=bytes([number]) * 8)
 
     def node(self, number: int = 1, settings: Settings | None = None, *, seed: int = 1, **changes) -> Node:
-        """Returns the gossip node with this number, already started at time 0.
+        """Returns a real gossip node for the test node `number`, already started at time 0.
 
-        The keyword `generation` sets the number that tells restarts of a node apart. Other keywords are passed to
+        To simulate a restarted node, pass a higher `generation` (the default is 1000). Other keywords are passed to
         `Node`.
         """
         node = AutoJoiningNode(
@@ -87,10 +87,10 @@ class Kit:
     def status(
         self, number: int, rank: Rank = Rank.ALIVE, *, generation=GENERATION, incarnation=0, accusers=(), refused=()
     ):
-        """Returns a gossip report about the state of node `number`. `rank` is that state: alive, suspect, dead or left.
+        """Returns a SWIM status update, which says that test node `number` is alive, suspect, dead or left (`rank`).
 
-        For a suspected node, `accusers` lists the numbers of the nodes that failed to reach it. `refused` lists those
-        among them that got "connection refused".
+        For a suspected node, `accusers` lists the test nodes whose probes of it failed. `refused` lists the accusers
+        whose probes got "connection refused".
         """
         accuser_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in accusers))
         refused_prefixes = tuple(sorted(self.id(accuser)[:8] for accuser in refused))
@@ -101,7 +101,11 @@ class Kit:
     def row(
         self, number: int, rank: Rank = Rank.ALIVE, *, section_versions: tuple[SectionVersion, ...] = (), **status
     ) -> MemberRow:
-        """Returns a gossip entry for node `number`: its membership status, and the versions of its published data."""
+        """Returns what gossip says about test node `number`: its state (`rank`), such as alive, and its data versions.
+
+        A node gossips its data, such as its labels, in separately versioned parts. `section_versions` lists those
+        versions.
+        """
         return MemberRow(self.status(number, rank, **status), section_versions)
 
     def section(self, payload: bytes, *, generation=GENERATION, version=1) -> Section:
@@ -117,10 +121,10 @@ class Kit:
         return self.frames.wrap(wire.pack_message(wire.GOSSIP, self.speaker(sender, **speaker), parts))
 
     def answer_pings(self, effects, asking: Node, answering: Node, now: float):
-        """Simulates one round trip of datagrams from the node `asking` to the node `answering` and back.
+        """Delivers the pings of the node `asking` to the node `answering`, and delivers the replies back.
 
-        `effects` is the output of `asking` that contains the outgoing datagrams. Returns the output of `asking` after
-        it has received the replies.
+        `effects` is the list of outputs from `asking` in which its outgoing datagrams are found. Returns the new
+        outputs that `asking` produces when it receives the replies.
         """
         for sender, receiver in ((asking, answering), (answering, asking)):
             sent = [e.data for e in effects if isinstance(e, Send) and e.to == receiver.address]
@@ -143,10 +147,10 @@ def kit() -> Kit:
 
 @pytest.fixture
 def told(kit):
-    """Returns a function `told(node, row)` that gossips one member's status (`row`) to a node.
+    """Returns a function `told(node, row)` that sends `node` a gossip datagram about one cluster member.
 
-    The function returns the node's effects, such as packets to send. The datagram comes from node 9, unless `sender` is
-    given.
+    `row` holds the member's status, such as suspect. The function returns the node's reaction, as a list of packets to
+    send, timers and events. By default, the datagram comes from test node 9.
     """
     from shoal.gossip.wire.items import pack_row
 

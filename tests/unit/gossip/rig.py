@@ -11,10 +11,10 @@ NO_SUMMARY = TableSummary(0, bytes(8), 0, 0, 0)
 
 
 class Rig:
-    """Wraps gossip node 1, with helpers to feed it input and to inspect its output.
+    """A test harness around one real gossip node, with helpers to feed it messages and to inspect its output.
 
-    Nodes are identified by small numbers. Node 1 starts out having heard from each of `members` at time 0. Its output
-    (packets, timers and change events) accumulates until `clear` is called.
+    Test nodes are identified by small numbers, and the node under test is number 1. It begins with the nodes in
+    `members` as live peers. Its output (packets, timers and change events) accumulates until `clear` is called.
     """
 
     def __init__(self, kit, members=(2, 3, 4, 5), **settings):
@@ -36,9 +36,11 @@ class Rig:
         self.parts.merger.merge_sender_status(self.kit.speaker(number), self.kit.address(number), now)
 
     def hear_of(self, number, rank=Rank.ALIVE, *, now=0.0, age=None, **row):
-        """Simulates gossip from a third node, which reports that node `number` has the state `rank`.
+        """Simulates second-hand gossip: a third node tells the node under test that node `number` is in the state
+        `rank`.
 
-        Returns the `RowOutcome`, which says how the node under test handled the report.
+        The state is alive, suspect, dead or left. The result says whether the update was new, already known, outdated
+        or ignored.
         """
         return self.parts.member_updater.merge_row(self.kit.row(number, rank, **row), self.kit.id(255), now, age)
 

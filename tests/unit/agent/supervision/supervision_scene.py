@@ -44,49 +44,59 @@ def sick(instance, health):
 
 
 def supervisor(instance, started, count=3, **labels):
-    """Returns the gossiped record of a supervisor, a process that keeps `count` workers of a service running."""
+    """Returns a fake cluster entry for a supervisor, the process that keeps `count` workers of a service running.
+
+    Tests use such entries to simulate several supervisors of one service.
+    """
     row = worker(instance, started=started, **{"revision": 0} | labels)
     return row._replace(labels={"count": count, **row.labels})
 
 
 class Scene:
-    """Runs the decision logic of one supervisor against a cluster state that the test sets by hand.
+    """A test harness for the reconciliation loop of a supervisor, which keeps a service's workers running.
 
-    `count` is the desired number of workers, and `workers` are those that already exist. Node names are single letters,
-    and `free` lists the nodes with capacity for a worker. `is_busy` is true if other work occupies nodes that would
-    otherwise fit a worker. Further keywords are fields of `ServiceSpec`.
+    The test describes the cluster by setting attributes such as `workers` and `free`. It then calls `run`, and checks
+    which workers the supervisor starts or stops.
     """
 
     def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), revision=None, **service):
-        """Creates a supervisor that wants `count` workers, and runs it for half a second of simulated time.
+        """Sets up a test of a supervisor that must keep `count` workers running, and lets it take its first steps.
 
-        Node names are single letters, and `free` lists the nodes with capacity for a worker.
+        `workers` and `supervisors` already run in the fake cluster. `free` names the nodes with capacity for a worker,
+        one letter for each node. `is_busy` means that other work occupies nodes that would otherwise fit a worker.
+        `revision` is the version of the service to roll out. Further keywords are fields of `ServiceSpec`.
         """
+        # The code under test is the supervisor "me" of the service "w".
         self.core = Reconciler("me", ServiceSpec("w", count, **service), revision)
+        # This records which worker launch has made which resource claim. It starts out empty.
         self.origins = StartOrigins()
         self.now = 0.0
 
+        # The next attributes describe the fake cluster. A test may change them between calls of `run`.
         self.workers = list(workers)
         self.supervisors = supervisors
         self.other_users = ()
         self.free = free
         self.is_busy = is_busy
-        # The nodes that could fit a worker once the other work on them has finished.
+        # The names of the nodes (a, b, c and d) that are large enough for a worker, even if they are busy now.
         self.suits = "abcd"
         # Maps each node that cannot take new workers to the reason, such as `NodeUnavailability.DEAD`.
         self.closed = {}
-        # The nodes on which a stopped worker still holds its resources.
+        # The nodes on which a stopped worker is still draining, and so still holds its resources.
         self.vacating = ()
         # To simulate a network partition that cuts off the local node, a test sets this attribute to that node's id.
         self.isolated_on = None
-        # Extra inputs for the decision logic, as fields of `ServiceView`. An example is `{"has_requests": True}`.
+        # Further facts that the supervisor should see. For example, `{"has_requests": True}` simulates traffic for a
+        # service that scales to zero. The keys are fields of `ServiceView`.
         self.demand = {}
 
         # All messages that the supervisor has reported, including its warnings.
         self.lines = []
         self.warnings = []
-        # The `StartWorker` actions that the supervisor has taken.
+        # The worker launches that the supervisor has requested, as `StartWorker` objects.
         self.starts = []
+
+        # Reconcile for half a second of simulated time, so that the test begins with a running supervisor.
         self.run(0.5)
 
     def run(self, seconds=STEP):
@@ -116,14 +126,17 @@ class Scene:
         return self.found(search, FreeNodes(names_by_id, "no GPU is free", self.is_busy, in_place_nodes))
 
     def found(self, _search, free):
-        """Returns `free`, the nodes with capacity for a worker, unchanged.
+        """A hook through which a subclass can alter the result of the supervisor's search for free nodes.
 
-        Subclasses override this to fake other results.
+        By default, it returns the result `free` unchanged.
         """
         return free
 
     def told(self, actions):
-        """Returns the supervisor's actions as short strings, such as "start a", and records its messages in `lines`."""
+        """Converts the supervisor's actions to short strings that tests can compare, such as "start a" or "end a1".
+
+        The actions also include log messages. Those are appended to `self.lines`, and are not returned.
+        """
         summaries = []
         for action in actions:
             match action:
@@ -159,7 +172,10 @@ class Scene:
         self.told(self.core.handle_start_failure(number, StartFailure("exit code 1", **failure_fields), self.now))
 
     def show(self, *workers, seconds=STEP):
-        """Replaces the list of workers, runs the supervisor for `seconds`, and returns its actions as strings."""
+        """Lets the supervisor see exactly these workers in the cluster, and runs it for `seconds` of simulated time.
+
+        Returns the supervisor's actions as strings, such as "start a".
+        """
         self.workers = list(workers)
         return self.run(seconds)
 

@@ -16,7 +16,11 @@ _HANG_TIMEOUT_SECONDS = 1500
 
 
 class _WaitingThread(NamedTuple):
-    """A thread that is blocked on the semaphore `gate` until `holds()` is true or the clock reaches `until`."""
+    """A blocked thread, with the condition and the deadline that wake it.
+
+    The thread blocks on the semaphore `gate`. It is woken when the predicate `holds` returns true, or when the virtual
+    clock reaches `until`.
+    """
 
     gate: object
     holds: object
@@ -28,7 +32,9 @@ class _TestEnded(BaseException):
 
 
 class VirtualThreads:
-    """A replacement for the modules `time` and `threading` that runs one thread at a time, on a virtual clock.
+    """Stands in for the modules `time` and `threading`, so that tests of threaded code are fast and deterministic.
+
+    Only one thread runs at a time. When all threads are waiting, a virtual clock jumps to the earliest timeout.
 
     The attribute `errors` collects the uncaught exceptions of the threads.
     """
@@ -96,7 +102,11 @@ class VirtualThreads:
         waiter.gate.release()
 
     def Thread(self, target, name="", daemon=True):  # noqa: N802 - replaces threading.Thread
-        """Returns an unstarted thread that will call `target`, and that runs only while all other threads wait."""
+        """Stands in for `threading.Thread`: returns an unstarted thread that will call `target` in virtual time.
+
+        The threads take turns, which makes tests deterministic. This thread runs only while all others wait, and hands
+        over to the next thread when it finishes.
+        """
         clock = self
         assert daemon, "it would keep the program from ending"
 

@@ -39,9 +39,10 @@ MACHINES = {
 
 
 def make_machine(name, kind=None, *, load=0, labels=None, **fields):
-    """Returns a node whose hardware is that of the entry `kind` in `MACHINES`, with all of its memory free.
+    """Returns an idle test node with the hardware of a typical machine, such as "pi" for a Raspberry Pi.
 
-    `kind` defaults to the node's name, and `load` is the load average.
+    `kind` is the machine's key in the table `MACHINES`, and defaults to `name`. All memory is free. `load` sets the
+    load average.
     """
     cores, gib, *gpus = MACHINES[kind or name]
     known = {"cpu_count": cores, "ram_mb": gib * GIB, "tool_ollama": True, "tool_gcc": True, **(labels or {})}
@@ -57,10 +58,13 @@ def machine():
 
 @pytest.fixture
 def ask():
-    """Returns a function `ask(machines, task)` that runs a placement and returns the decision.
+    """Returns a function that chooses a node for a task in a made-up cluster, and returns the placement decision.
 
-    `machines` is a list of nodes, or a string of machine types such as "pi rtx". `task` is a `Task`, a dict of its
-    fields, or a description in English. `here` is the id of the local node.
+    For example, `ask("pi rtx", "ollama run llama3:8b")` chooses between a Raspberry Pi and a PC with an RTX GPU.
+
+    - The first argument names entries of the table `MACHINES`, or is a list of node objects.
+    - The second argument is a description in English, a `Task`, or a dict of a task's fields.
+    - The optional keyword `here` is the id of the node that makes the request.
     """
 
     def ask(machines, task, state=ClusterState(), here="", policy=Policy.agent, **options):  # noqa: B008

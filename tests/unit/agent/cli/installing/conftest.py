@@ -71,10 +71,11 @@ class Clock:
 
 
 class Machine:
-    """A fake systemd machine in the folder `root`, on which the user "ann" runs shoal commands.
+    """Stands in for a Linux machine with systemd, in tests that install a shoal command as a systemd user service.
 
-    The tests install `shoal publish` as a systemd unit. Inside the unit, that command calls the method `server` in
-    place of running a real server.
+    The machine's files are in the temporary folder `root`, and its user is "ann".
+
+    Most tests install the command `shoal publish`, which announces a server to the cluster. No real server runs.
     """
 
     def __init__(self, root, capfd):
@@ -102,13 +103,20 @@ class Machine:
         self.set(ExecMainStartTimestampMonotonic=int(self.clock.now * 1e6))
 
     def become(self, machine_id):
-        """Simulates moving to another machine that shares the home directory. Kills the running unit, if any."""
+        """Changes the fake machine's /etc/machine-id, and kills the process of its systemd unit if one is running.
+
+        The home directory stays the same. Tests use this to simulate a second machine that shares the home directory,
+        as over NFS.
+        """
         self.end_unit()
         self.id = machine_id
         (self.root / "etc/machine-id").write_text(f"{machine_id}\n")
 
     def set(self, **files):
-        """Sets the state of the fake systemd by writing one file for each keyword. The value None deletes the file."""
+        """Sets the state of the fake systemd. For example, `set(SubState="running")` sets that property of the unit.
+
+        Each keyword is written to a file, which the fake systemctl reads. The value None deletes the file.
+        """
         for name, text in files.items():
             if text is None:
                 (self.state / name).unlink()
@@ -116,7 +124,10 @@ class Machine:
                 (self.state / name).write_text(str(text))
 
     def server(self, port):
-        """Simulates the startup of the server that `shoal publish` announces. The startup fails if the port is 1."""
+        """Stands in for the server that the installed command runs. Port 1 makes it fail, to simulate a broken install.
+
+        A test may replace this method to simulate other failures.
+        """
         print(f"tries {port}")
         if port == 1:
             raise Refused("no such server")
@@ -141,9 +152,9 @@ class Machine:
         return self.home / ".local/state/shoal/installed" / self.id / name
 
     def stored(self):
-        """Returns a pair for each saved version of the installed `shoal publish` command.
+        """Returns the saved versions of the installed command, each as (value of `--port`, is on probation).
 
-        The pair holds the command's port, and whether the version is still new and will be rolled back if it fails.
+        A newly installed version is on probation: if it fails, shoal rolls it back.
         """
         return [(int(line.words[3]), line.is_trial) for line in unit.UserUnit(self.folder()).read_commands().lines]
 
@@ -167,8 +178,8 @@ class Machine:
             os.chdir(self.home)
             os.environ.clear()
             os.environ.update(PATH=f"{self.root}/bin:{os.defpath}", XDG_SESSION_ID="of systemd", ONLY_OF_SYSTEMD="")
-            # The next lines close all inherited file descriptors, and reuse their numbers. Disable garbage collection,
-            # because collecting an inherited file object would close whichever file now has its number.
+            # Disable garbage collection before closing the inherited file descriptors. Files opened later reuse those
+            # descriptor numbers, and collecting a stale Python file object would close one of the new files.
             gc.disable()
             os.closerange(3, 1024)
             journal_files = [(self.state / "journal").open("a") for _ in range(2)]

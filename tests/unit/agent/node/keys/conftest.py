@@ -14,12 +14,12 @@ OLD = b"\1" * 32
 
 
 class Cluster:
-    """A fake cluster in which each node has a real manager of encryption keys, and gossip is simulated.
+    """Stands in for gossip between agents, so that tests can rotate encryption keys without a network.
 
-    Each node has a number below 256, which is its key in three dicts:
+    Each node runs the agent's real key manager. Nodes are identified by a number below 256, which indexes three dicts:
 
     - `nodes` holds each node's key manager.
-    - `sections` holds the report about its keys that each node gossips.
+    - `sections` holds the message in which each node tells the cluster which keys it has.
     - `states` holds each node's membership state, such as alive or dead.
     """
 
@@ -33,7 +33,11 @@ class Cluster:
         """
 
         def publish(payload):
-            """Saves the node's key report for the simulated gossip, with a new version number if it has changed."""
+            """Stands in for the gossip layer when this node announces which encryption keys it has.
+
+            The announcement is stored until `spread` delivers it. As in real gossip, its version number increases only
+            when its content changes.
+            """
             previous = self.sections.get(number)
             if previous is None or previous.payload != payload:
                 version = 1 if previous is None else previous.version + 1
@@ -58,14 +62,14 @@ class Cluster:
         )  # fmt: skip
 
     def tell_forged(self, payload):
-        """Delivers `payload` to all nodes as the gossiped key report of node 9, which plays an attacker."""
+        """Simulates an attacker, node 9, who gossips `payload` to all nodes as its list of encryption keys."""
         version = self.sections[9].version + 1 if 9 in self.sections else 1
         self.sections[9] = Section(1, version, section_digest(payload), payload)
         for node in self.nodes.values():
             node.handle_key_report(self.member(9, State.ALIVE))
 
     def spread(self):
-        """Runs four rounds of gossip, each of which delivers every node's key report to all nodes that are alive."""
+        """Simulates four rounds of gossip. In each round, every live node learns which keys all nodes have announced."""
         for _ in range(4):
             for number, node in self.nodes.items():
                 if self.states[number] is State.ALIVE:
