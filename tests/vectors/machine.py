@@ -172,17 +172,19 @@ class PretendNvml:
         key = f"{name}({','.join(argument_texts)})" if argument_texts else name
         if key in self._calls:
             return self._decode_result_or_raise(self._calls[key])
+        return self._default_result_or_raise(name, arguments)
 
-        # The test has no canned result for this call, so fall back to a default. If the test has no NVML results at
-        # all, initialisation fails as if the library were not installed.
+    def _default_result_or_raise(self, name, arguments):
+        """Simulates an NVML call for which the test has no canned result. Most such calls fail as "not supported"."""
         if name == "nvmlInit":
+            # A test without any NVML results describes a machine on which the library is not installed.
             if not self._calls:
                 raise NvmlFault(LIBRARY_NOT_FOUND)
             return None
         if name == "nvmlShutdown":
             return None
         if name == "nvmlDeviceGetHandleByIndex":
-            # A GPU's index serves as its handle.
+            # The real library returns an opaque handle for a GPU. This fake uses the GPU's index as the handle.
             return arguments[0]
         raise NvmlFault(NOT_SUPPORTED)
 

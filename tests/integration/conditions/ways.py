@@ -65,9 +65,17 @@ ALWAYS = "hipaa | cpu_count>=1"
 
 
 def requirement_conditions():
-    """Yields test cases that pass a requirement on node labels in each possible form: as text, object or task.
+    """Yields test cases that pass a requirement on node labels, such as "rack=b", in each possible form."""
+    yield from _requirement_as_argument_conditions()
+    yield from _requirement_in_description_conditions()
+    yield from _label_comparison_and_selector_conditions()
 
-    Each test case has the name of its form, the request's arguments, and a predicate for the correct nodes.
+
+def _requirement_as_argument_conditions():
+    """Yields test cases that pass a requirement such as "rack=b" as text, as a parsed object, or inside a task.
+
+    shoal must choose the same nodes for each form. A test case consists of the name of its form, the request's
+    arguments, and a predicate for the correct nodes.
     """
     for text, is_correct_node in (WORDS | TERMS).items():
         parsed = parse_requirement(text)
@@ -84,16 +92,22 @@ def requirement_conditions():
         for task in ("compile", infer_requirements("compile"), Task(requirement=ALWAYS), parse_requirement(ALWAYS)):
             yield Condition("require beside a task", {"task": task, "require": text}, is_correct_node)
 
-    # The argument `task` also accepts a description in English. Test the requirement as the whole description
-    # ("rack=b"), and inside a sentence ("compile it on rack=b"). In a sentence, shoal may ignore the requirement, but
-    # must then give a warning.
+
+def _requirement_in_description_conditions():
+    """Yields test cases that put a requirement into the English description of a task.
+
+    The requirement is either the whole description ("rack=b"), or part of a sentence ("compile it on rack=b"). In a
+    sentence, shoal may ignore the requirement, but must then give a warning.
+    """
     for text, is_correct_node in TERMS.items():
         yield Condition("requirement as text", {"task": text}, is_correct_node)
         yield Condition("requirement as description", {"task": {"description": text}}, is_correct_node)
         first_word = text.split()[0]
         yield Condition("term in a sentence", {"task": f"compile it on {text}"}, is_correct_node, warning=first_word)
 
-    # Compare labels that hold a decimal price or a kernel version.
+
+def _label_comparison_and_selector_conditions():
+    """Yields test cases that compare labels with a decimal price or a kernel version, or that use a label selector."""
     for text, is_correct_node in VALUES.items():
         value_type = "price" if text.startswith("price") else "series"
         task = Task(requirement=parse_requirement(text))
@@ -193,6 +207,13 @@ def named_node_conditions():
 
 def placement_option_conditions():
     """Yields test cases for placement options: anti-affinity, equal labels, spreading, preferences and fallbacks."""
+    yield from _anti_affinity_and_same_label_conditions()
+    yield from _spread_and_preference_conditions()
+    yield from _fallback_conditions()
+
+
+def _anti_affinity_and_same_label_conditions():
+    """Yields test cases in which the copies of some work must be on nodes that differ, or agree, in a label."""
     # Ask for each copy of the work to run in a different rack. The nodes that accept ordinary work are in three racks,
     # so three copies fit and four do not.
     for copies in (3, 4):
@@ -215,6 +236,9 @@ def placement_option_conditions():
     yield Condition("same, on several nodes", arguments, together=make_all_equal_predicate("rack"))
     yield Condition("same", {"copies": 2, "options": {"same": ["shelf"]}}, match_no_node)
 
+
+def _spread_and_preference_conditions():
+    """Yields test cases for two soft placement rules: spreading work over racks, and preferring certain nodes."""
     yield Condition(
         "spread", {"copies": 3, "options": {"spread": {"label": "rack"}}}, together=make_all_distinct_predicate("rack")
     )
@@ -231,6 +255,9 @@ def placement_option_conditions():
         "spread beside placed", {"options": options}, make_equality_predicate("rack", "b"), only=(" of ", "call ")
     )
 
+
+def _fallback_conditions():
+    """Yields test cases for fallback requirements, which shoal tries when no node meets the main requirement."""
     # Require rack y, which does not exist, so that shoal must use the fallback requirement. The fallback to rack b
     # succeeds, and the fallback to rack z finds no node.
     for rack in ("b", "z"):
