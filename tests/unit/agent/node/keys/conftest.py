@@ -69,7 +69,7 @@ class Cluster:
             node.handle_key_report(self.member(9, State.ALIVE))
 
     def spread(self):
-        """Simulates four rounds of gossip. In each round, every live node learns which keys all nodes have announced."""
+        """Simulates four rounds of gossip. In each, every live node learns which keys all nodes have announced."""
         for _ in range(4):
             for number, node in self.nodes.items():
                 if self.states[number] is State.ALIVE:
