@@ -15,10 +15,12 @@ from .placement_rules import PlacementRuleDefinition, list_job_rules_set_in_opti
 
 
 def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Adds a notice to the agent's reply if the request has placement rules that the agent is too old to apply.
+    """Adds upgrade advice to a reply if the request used placement rules that the agent is too old to apply.
 
-    `version` is the agent's release. Call this for two kinds of reply only: an error, or the reply to a reservation of
-    several claims at once (gang scheduling).
+    For example, the user passes `--spread rack` to an agent whose `version` is 0.14. If that agent rejected the rule,
+    its error is reworded. If it granted the request and ignored the rule, a warning is added.
+
+    Call this only for an error reply, or for the reply to a gang request (several claims at once).
     """
     unsupported_rules = [
         rule for rule in list_job_rules_set_in_options(args["options"]) if is_older(version, rule.since)
@@ -55,9 +57,8 @@ def _find_rules_that_caused_error(
     rejected_rules = [
         rule for rule in unsupported_rules if rejected_argument == f"options.{rule.keyword}" and not rule.was_ignored
     ]
-    # An old agent would silently ignore some rules, such as `spread`. To force an error instead, the client adds the
-    # option `same`, which that agent does not know. So if `same` was rejected and the user did not set it, blame those
-    # rules.
+    # An old agent would silently ignore rules such as `spread`. To prevent that, the client also sends an empty option
+    # `same`, which the old agent rejects. The user never wrote `same`, so report the rules for which it was added.
     if not rejected_rules and rejected_argument == "options.same":
         return [rule for rule in unsupported_rules if rule.was_ignored]
     return rejected_rules

@@ -26,7 +26,7 @@ class RuleFlagConverter:
 
     is_repeatable: bool = False
     nodes_field: str = ""
-    """Some rules can list nodes that already run a copy of the work. This is the key of that list, or else empty."""
+    """The key under which the rule's value lists the nodes that already run the work, such as "placed", or else ""."""
 
     def parse(self, flag_text: Any) -> Any:
         """Converts a flag's command-line text to the rule's value. Raises UsageError if the text is invalid.
@@ -44,7 +44,7 @@ class RuleFlagConverter:
         return [str(value)]
 
     def already_placed_nodes(self, value: Any) -> Sequence[str]:
-        """Returns the nodes that already run a copy of the work, if the placement rule's value lists any."""
+        """Returns the nodes that already run the work, which a rule such as `spread` must take into account."""
         if not self.nodes_field:
             return ()
         return value.get(self.nodes_field) or ()

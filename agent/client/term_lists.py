@@ -22,18 +22,20 @@ def convert_new_requirements_to_text(task_or_options: Any) -> Any:
         return task_or_options
     fields = dict(task_or_options)
     if "requirement" in fields:
-        fields["requirement"] = _requirement_to_text_if_new_encoding(fields["requirement"])
+        fields["requirement"] = _requirement_to_text_if_unreadable_by_old_agents(fields["requirement"])
     if type(fields.get("fallbacks")) is list:
-        fields["fallbacks"] = [_requirement_to_text_if_new_encoding(fallback) for fallback in fields["fallbacks"]]
+        fields["fallbacks"] = [
+            _requirement_to_text_if_unreadable_by_old_agents(fallback) for fallback in fields["fallbacks"]
+        ]
     if type(fields.get("prefer")) is list:
         fields["prefer"] = [
-            _requirement_to_text_if_new_encoding(convert_new_requirements_to_text(preference))
+            _requirement_to_text_if_unreadable_by_old_agents(convert_new_requirements_to_text(preference))
             for preference in fields["prefer"]
         ]
     return fields
 
 
-def _requirement_to_text_if_new_encoding(requirement: Any) -> Any:
+def _requirement_to_text_if_unreadable_by_old_agents(requirement: Any) -> Any:
     if type(requirement) not in (list, tuple) or "by_form" not in repr(requirement):
         return requirement
     capabilities = lazy_import("shoal.capabilities")

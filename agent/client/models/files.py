@@ -28,12 +28,12 @@ _GGUF_PART_NAME = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf")
 # The quantisation that llama.cpp and ollama choose by default among the GGUF files of a repository.
 _DEFAULT_QUANTISATION = "Q4_K_M"
 _MAX_FILES_IN_ERROR = 12
-# If a configuration states no data type, the type is guessed from the number of parameters. A model below this size is
-# assumed to be old, and thus to have 32-bit weights.
+# A threshold in parameters, for guessing the data type when a configuration states none. A smaller model is assumed to
+# be old, and thus to have 32-bit weights.
 _SMALL_MODEL_PARAMETERS = 10**9
 # The largest number of layers or attention heads, and the largest key or value length, that the agent accepts.
 _MAX_DIMENSION = 1 << 20
-# The agent rejects a context length above this number of tokens.
+# The largest context length, in tokens, that the agent accepts.
 _MAX_CONTEXT = 1 << 32
 
 
@@ -48,19 +48,19 @@ def read_local_model_figures(model_path: str) -> ModelFigures:
     """
     path = Path(model_path)
     if path.is_dir():
-        return _read_folder_figures(LocalFolder(path), _model_name_from_folder(path))
+        return _read_size_and_shape_of_model_in_folder(LocalFolder(path), _model_name_from_folder(path))
     folder = LocalFolder(path.parent)
     # Open the file once, so that a missing or unreadable file is reported as such.
     folder.open(path.name).close()
     if path.suffix.lower() == ".json":
-        return _read_hugging_face_figures(folder, _model_name_from_folder(path.parent), path.name)
-    if is_weights_file(path.name) and not _is_gguf(folder, path.name):
+        return _read_size_and_shape_of_hugging_face_model(folder, _model_name_from_folder(path.parent), path.name)
+    if is_weights_file(path.name) and not _is_gguf_file(folder, path.name):
         # Raise ValueError if the weights file is damaged. The return value is not needed here.
         verify_weights_file(folder, path.name)
         return _build_model_description_for_agent(
             path.stem, ModelShape(), weights_mb=_bytes_to_mib_rounded_up(path.stat().st_size)
         )
-    return _read_gguf_figures(folder, path.name)
+    return _read_size_and_shape_of_gguf_model(folder, path.name)
 
 
 def read_repository_figures(folder: Folder, name: str, quantisation: str) -> ModelFigures:
@@ -72,21 +72,21 @@ def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Mod
     gguf_models = list(_iter_repository_gguf_models(folder))
     # Use a GGUF file only if a quantisation was requested, or if the repository has no other weights.
     if not quantisation and (not gguf_models or any(map(is_weights_file, folder.files))):
-        return _read_folder_figures(folder, name, allow_incomplete=True)
+        return _read_size_and_shape_of_model_in_folder(folder, name, allow_incomplete=True)
 
     chosen = _choose_gguf_model(gguf_models, quantisation)
     if chosen is None:
-        raise _missing_quantisation_error(folder, name, quantisation, gguf_models)
+        raise _make_quantisation_not_found_error(folder, name, quantisation, gguf_models)
     parent, file_name = chosen
-    figures = _read_gguf_figures(parent, file_name)
+    figures = _read_size_and_shape_of_gguf_model(parent, file_name)
     return figures | {"name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))}
 
 
 def _choose_gguf_model(gguf_models: list[tuple[Folder, str]], quantisation: str) -> tuple[Folder, str] | None:
-    """Returns the (folder, file name) whose name has the quantisation, as in `NAME-Q4_K_M.gguf`, or None.
+    """Picks the GGUF file with the requested quantisation, such as `NAME-Q4_K_M.gguf` for "Q4_K_M".
 
-    If several names match, the shortest wins. An empty `quantisation` means the default one, or the only model if there
-    is just one.
+    Returns the file's folder and name, or None if no name matches. If several names match, the shortest wins. Without a
+    `quantisation`, picks the only model if there is just one, and otherwise looks for the default quantisation.
     """
     if len(gguf_models) == 1 and not quantisation:
         return gguf_models[0]
@@ -96,7 +96,7 @@ def _choose_gguf_model(gguf_models: list[tuple[Folder, str]], quantisation: str)
     return min(matching, key=lambda model: len(model[1]), default=None)
 
 
-def _missing_quantisation_error(
+def _make_quantisation_not_found_error(
     folder: Folder, name: str, quantisation: str, gguf_models: list[tuple[Folder, str]]
 ) -> NoModelError:
     """Builds the error for a repository that lacks the requested quantisation. It lists the available GGUF files."""
@@ -109,18 +109,20 @@ def _missing_quantisation_error(
     )
 
 
-def _read_folder_figures(folder: Folder, name: str, *, allow_incomplete: bool = False) -> ModelFigures:
+def _read_size_and_shape_of_model_in_folder(
+    folder: Folder, model_name: str, *, allow_incomplete: bool = False
+) -> ModelFigures:
     """Returns the size and dimensions of the model in a folder, which has Hugging Face weights or one GGUF model.
 
     If the folder has both, the Hugging Face weights are used.
     """
-    files = _list_gguf_models(folder)
+    gguf_files = _list_gguf_models(folder)
     config = next((config for config in _CONFIG_FILE_NAMES if config in folder.files), "")
-    if not files or any(map(is_weights_file, folder.files)):
-        return _read_hugging_face_figures(folder, name, config, allow_incomplete=allow_incomplete)
-    if len(files) > 1:
-        raise ValueError(f"the folder {folder.display_path()} has {len(files)} GGUF models; name one file")
-    return _read_gguf_figures(folder, files[0])
+    if not gguf_files or any(map(is_weights_file, folder.files)):
+        return _read_size_and_shape_of_hugging_face_model(folder, model_name, config, allow_incomplete=allow_incomplete)
+    if len(gguf_files) > 1:
+        raise ValueError(f"the folder {folder.display_path()} has {len(gguf_files)} GGUF models; name one file")
+    return _read_size_and_shape_of_gguf_model(folder, gguf_files[0])
 
 
 def _list_gguf_models(folder: Folder) -> list[str]:
@@ -153,7 +155,7 @@ def _iter_gguf_part_names(file_name: str) -> Iterator[str]:
     return (f"{split[1]}-{part:05}-of-{split[2]}.gguf" for part in range(1, int(split[2]) + 1))
 
 
-def _is_gguf(folder: Folder, name: str) -> bool:
+def _is_gguf_file(folder: Folder, name: str) -> bool:
     with folder.open(name) as file:
         return file.read(4) == b"GGUF"
 
@@ -166,7 +168,7 @@ def _read_gguf_header(folder: Folder, name: str) -> GgufHeader:
             raise ValueError(f"{folder.display_path(name)} is not a valid GGUF file: {error}") from None
 
 
-def _read_gguf_figures(folder: Folder, file_name: str) -> ModelFigures:
+def _read_size_and_shape_of_gguf_model(folder: Folder, file_name: str) -> ModelFigures:
     """Returns the size and dimensions of a GGUF model, given the name of its file or of any of its parts."""
     metadata, parameters, size_bytes = _read_combined_gguf_header(folder, file_name)
     architecture = architecture_metadata(metadata)
@@ -218,8 +220,8 @@ def _read_gguf_attention_dimensions(architecture: ModelMetadata) -> tuple[int, .
     return architecture.number("block_count"), heads, mean_kv_heads, key_length, value_length
 
 
-def _read_hugging_face_figures(
-    folder: Folder, name: str, config_file: str, *, allow_incomplete: bool = False
+def _read_size_and_shape_of_hugging_face_model(
+    folder: Folder, model_name: str, config_file: str, *, allow_incomplete: bool = False
 ) -> ModelFigures:
     """Returns the size and dimensions of a model that is stored as a configuration file and weights files.
 
@@ -239,15 +241,15 @@ def _read_hugging_face_figures(
     parameter_counts = estimate_parameter_counts(config)
     parameters = 0 if size_bytes else min(MAX_SUM, sum(parameter_counts))
     if not (size_bytes or parameters):
-        size_bytes = _measure_subfolder_weights_or_raise(folder, config_file)
+        size_bytes = _measure_weights_bytes_in_subfolder_or_raise(folder, config_file)
 
-    quantisation = detect_quantisation(config, name)
+    quantisation = detect_quantisation(config, model_name)
     if parameters and not quantisation:
         # Guess the data type. A small model is assumed to be old, and thus to have 32-bit weights.
         quantisation = "F32" if parameters < _SMALL_MODEL_PARAMETERS else "BF16"
     kv_heads, key_length, value_length = config.kv_dimensions(LayerKind.FULL)
     return _build_model_description_for_agent(
-        name,
+        model_name,
         config.shape,
         (len(config.layer_kinds), config.heads, kv_heads, key_length, value_length or config.number("kv_lora_rank")),
         weights_mb=_bytes_to_mib_rounded_up(size_bytes),
@@ -258,7 +260,7 @@ def _read_hugging_face_figures(
     )
 
 
-def _measure_subfolder_weights_or_raise(folder: Folder, config_file: str) -> int:
+def _measure_weights_bytes_in_subfolder_or_raise(folder: Folder, config_file: str) -> int:
     """Returns the size in bytes of a model's weights in a subfolder, as the last resort for finding its size.
 
     Raises NoModelError if the folder has no configuration file, or if no subfolder has weights.
@@ -290,8 +292,8 @@ def _build_model_description_for_agent(
 ) -> ModelFigures:
     """Builds the map that describes a model to the agent, omitting all values that are zero or empty.
 
-    `attention` holds the numbers of layers, heads and KV heads, and the key and value lengths. Agents of shoal 0.2
-    estimate memory from these numbers, because they do not understand `shape`.
+    Current agents estimate the model's memory from `shape`, its dimensions. Agents of shoal 0.2 use `attention`
+    instead, which is the tuple (layers, heads, KV heads, key length, value length).
     """
     if max(attention, default=0) <= _MAX_DIMENSION:
         figures |= zip(("layers", "heads", "kv_heads", "key_length", "value_length"), attention, strict=False)

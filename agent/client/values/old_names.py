@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any, Self
 
-# In shoal's first release a node was a dict, in which these keys were optional. Old programs still read them with
+# The optional keys of a node in shoal's first release, where a node was a dict. Old programs still read them with
 # `node.get(key)`.
 OPTIONAL_NODE_KEYS = frozenset(
     {"labels", "vitals", "vitals_age_ms", "here", "schedulable", "udp_broken", "error", "devices", "engines"}
@@ -70,7 +70,11 @@ class RawResponseMixin(LegacyDictAccessMixin):
     __slots__ = ("_origin",)
 
     def made_of(self, origin: object) -> Self:
-        """Stores `origin` as the raw data from which this result was built, and returns the result itself."""
+        """Attaches the agent's raw response to this result object, and returns the object.
+
+        Old programs use results as dicts, as in `found["nodes"]`, and such lookups read that response. An embedded
+        agent may attach the placement library's own result instead.
+        """
         # Bypass the normal `__setattr__`, because the subclasses are frozen dataclasses.
         object.__setattr__(self, "_origin", origin)
         return self
