@@ -48,7 +48,7 @@ async def watch_engines(
         _log_new_warnings(sample, warned, logged_by_detection=set(map(str, logged_warnings())))
 
         current = detected_engines_to_gossip_form(sample, round(clock.wall_step))
-        # On a machine that has never run an inference engine, there is nothing to publish.
+        # Publish nothing until an inference engine or a model has been found for the first time.
         has_any_engine = current.ollama_running or current.llama_server_running or current.models or current.servers
         has_published_before = published != Engines()
         if current != published and (has_any_engine or has_published_before):

@@ -163,9 +163,7 @@ class ClaimManager:
         self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
         """A callback that gets a claim's id when the claim's work is asked to stop, and when the claim ends."""
         self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _reasons: None
-        """A callback that gets the workers that should be replaced (for example on a faulty GPU), as {claim id:
-        reason}.
-        """
+        """A callback that gets the workers to replace (for example on a faulty GPU), as {claim id: reason}."""
         self._notice_sender, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
 

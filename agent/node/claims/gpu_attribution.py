@@ -42,11 +42,12 @@ _MAX_IDLE_APU_DESKTOP_MB = 5120
 
 
 class UnclaimedGpuUse(NamedTuple):
-    """The use of a GPU by processes that have no claim on it, such as a desktop or a job started by hand.
+    """The use of a GPU that no claim accounts for, such as by a desktop or a job started by hand.
 
-    - `memory_mb` is the GPU memory that they use, and `graphics_mb` is the part of it that is used for graphics.
+    - `memory_mb` is the unclaimed GPU memory. It includes what a claim's processes use beyond the claimed amount.
+    - `graphics_mb` is the part of that memory that is used for graphics.
     - `is_working` is True if the GPU has no claims, but has memory in use and is busy right now.
-    - `is_computing` is True if such a process is computing on the GPU, or has paused only briefly.
+    - `is_computing` is True if a process without a claim is computing on the GPU, or has paused only briefly.
     """
 
     memory_mb: int
@@ -107,13 +108,13 @@ class GpuMemoryAttribution:
         node_claims: Iterable[Claim] = (),
         now: float = 0.0,
     ) -> UnclaimedGpuUse:
-        """Works out from a GPU's latest measurement how much of the GPU is used by processes that have no claim.
+        """Works out from a GPU's latest measurement how much of the GPU is in use beyond what claims account for.
 
-        An example is a job that a user has started by hand. The memory of such processes cannot be granted to new
-        claims.
+        Examples are a job that a user has started by hand, and a job that uses more memory than it has claimed. That
+        memory cannot be granted to new claims.
 
         `claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. `previous_unclaimed_mb`
-        is the memory that the previous call returned for this GPU.
+        is the previous estimate of this GPU's unclaimed memory.
         """
         condition = device.condition
         used_mb = device.used_mb

@@ -44,7 +44,7 @@ class UserShare(NamedTuple):
 
 
 class WaitGroupSummary(NamedTuple):
-    """The message with which an agent adds or renews an entry in another node's wait queue.
+    """The message with which an agent adds or renews an entry in a node's wait queue.
 
     One entry stands for all callers of that agent that are waiting for the same resources.
 

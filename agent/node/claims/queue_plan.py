@@ -89,9 +89,7 @@ class QueueTicket:
     others_start: float = 0.0
     expires_at: float = math.inf
     ignores_unclaimed_until: float = -math.inf
-    """The time until which this request keeps its backfill reservation if processes without a claim take the reserved
-    memory.
-    """
+    """Until this time, the request keeps its backfill reservation even if processes without a claim take the memory."""
     has_worker_priority: bool = False
     """True if this request starts a worker (a long-running server), and is therefore served before all batch jobs.
 
@@ -631,7 +629,7 @@ class QueuePlan:
         return describe_wait_for_idle_workers(later_set) if later_set is not None and later_set.candidates else ""
 
     def _describe_blocking_jobs(self, ticket: QueueTicket, position: QueuePosition) -> str:
-        """Tells the user which jobs keep an on-demand server from starting, for example "job 17 of alice".
+        """Returns a text that names the jobs that keep an on-demand server from starting, such as "job 17 of alice".
 
         Such a server can evict other on-demand servers, but must wait for jobs to end. Returns "" if `ticket` is
         another kind of request, or if the request would not fit even after the jobs had ended.

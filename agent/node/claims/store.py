@@ -99,7 +99,7 @@ class ClaimStore:
         self._stalled_at = -math.inf
         self._last_snapshot_at = -math.inf
         self._highest_reserved_fence = 0
-        """The highest fencing token that may be issued.
+        """The highest fencing token that has been reserved on disk.
 
         Tokens are reserved on disk in blocks, so that most grants need no fsync.
         """
@@ -299,8 +299,8 @@ class ClaimStore:
     def _read_stored_claims(self) -> StoredClaims:
         """Reads the claims that the agent's previous run has saved.
 
-        If the saved data is damaged, jobs may still be running whose claims are now unknown. The result then pauses new
-        grants for a while, so that their resources are not granted twice.
+        If data that was saved since the last boot is damaged, jobs may still be running whose claims are now unknown.
+        The result then pauses new grants for a while, so that their resources are not granted twice.
         """
         self._highest_reserved_fence = load_and_decode_state(self._state, _FENCE_FILE, int) or 0
         no_claims = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())

@@ -52,7 +52,7 @@ class StoredKeys:
     def is_key_removed_cluster_wide(self, id_of_key: str) -> bool:
         """Returns True if the key is marked as removed both on this node and in the cluster's current key list.
 
-        This node's own mark is not enough, because a removal that was made here may never have reached the other nodes.
+        This node's own mark is not enough, because this node may have applied a removal that reached no other node.
         """
         return id_of_key in self.removed and id_of_key in self.document.removed
 

@@ -74,9 +74,7 @@ class NodeRecordManager:
         self._layers = RecordLayers(detect, configured, DynamicLabels.load(state))
         """The detected, configured and run-time labels, and the detected devices."""
         self.label_changes: ChangeQueue = ChangeQueue()
-        """A queue that serializes label changes and configuration reloads, since a reload can change who may set a
-        label.
-        """
+        """A queue that serializes label changes and configuration reloads. A reload can change who may set a label."""
         self.disks: Mapping[str, DiskSpace] = {}
         """The latest disk space measurement for the state directory and for each configured path."""
 
