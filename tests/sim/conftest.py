@@ -30,8 +30,8 @@ def noted_seeds(monkeypatch):
         build(self, count, settings, seed=seed, **rest)
 
     monkeypatch.setattr(Cluster, "__init__", noted)
-    # Clear the cache of parsed member table entries before and after each test. Mutation tests put deliberate bugs into
-    # the parser, and results from one version of the parser must not reach another test.
+    # Some tests deliberately put a bug into the gossip parser (mutation testing). Clear the parser's cache before and
+    # after each test, so that one test's results cannot leak into another test.
     items._parse_row_cached.cache_clear()
     yield
     items._parse_row_cached.cache_clear()

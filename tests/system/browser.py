@@ -13,8 +13,8 @@ import time
 from tests.deadlines import PATIENCE
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-# These command line flags run Chromium headless. They also block DNS, so the browser reaches only 127.0.0.1. A test
-# still sees each attempt to reach another host, in the list of requested URLs.
+# These command line flags run Chromium headless, and block DNS so that the browser reaches only 127.0.0.1. A request to
+# any other host fails, but is still recorded for the test to see.
 FLAGS = (
     "--headless=new",
     "--no-sandbox",

@@ -40,15 +40,16 @@ PRELOADED_COMMAND = (
     "-c",
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
-# Tests in these folders start agents by forking a preloaded process, which is faster (see `forked_agent`). They test
-# what agents do, and not how an agent's process starts.
+# Tests in these folders save time by forking each agent from a process that has already imported shoal (see
+# `forked_agent`). These tests cover what agents do, and not how an agent's process starts.
 FORKING_FOLDERS = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
 # These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
 # installs.
 NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
-# These fixtures take up to a minute to build, so tests that share one run in the same pytest-xdist worker. A test that
-# uses several is grouped by the first in this list. `debian_package` comes first, because two workers that built the
-# package at once would collide in build/.
+# These fixtures take up to a minute to build, so all tests that use one are sent to the same pytest-xdist worker.
+#
+# If a test uses several, the first in this list decides. `debian_package` must come first, because two workers that
+# built the package at once would collide in build/.
 SLOW_SHARED_FIXTURES = ("debian_package", "debian_tree", "wheel")
 EXCLUDED_VARIABLE_PREFIXES = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
@@ -135,10 +136,11 @@ class AgentProcess:
         import releases
 
         if release == releases.TODAY:
-            # Assign the `COMMAND` constant itself, and not a copy. `start` checks it with `is` to decide whether it can
-            # use a fast fork.
+            # `start` compares the command with `is` to recognise the current release, so assign the constant itself and
+            # not a copy.
             self.command = COMMAND
         else:
+            # Release 1004c0c is started through a different module than the other releases.
             module = "shoal.agent.cli" if release == "1004c0c" else "shoal.agent"
             self.command = (*releases.python(release), "-m", module)
         return self
@@ -335,7 +337,8 @@ def agents(directory, request):
 
     def make_agent(name, **settings):
         agent = agents_by_name[name] = AgentProcess(directory, name, settings)
-        # Start the agent by a fast fork, unless this test file needs a normally started process.
+        # Forking an agent from a process that has already imported shoal is faster than starting a new Python. Allow
+        # that in the listed test folders, except in the files that test the agent's start-up.
         is_in_forking_folder = request.path.parent.name in FORKING_FOLDERS
         agent.may_fork = is_in_forking_folder and not any(map(request.path.match, NOT_FORKING_FILES))
         return agent

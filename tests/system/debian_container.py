@@ -18,7 +18,8 @@ import pytest
 # To test the package on Debian 13: SHOAL_TEST_DEBIAN=trixie pytest tests/system/debian/test_package.py
 RELEASE = os.environ.get("SHOAL_TEST_DEBIAN", "bookworm")
 PACKAGES = "systemd,systemd-sysv,libpam-systemd,dbus,python3,python3-venv,procps,iproute2"
-# Without these flags, systemd silently ignores the device rules of units in a container.
+# These systemd-nspawn flags allow BPF in the container. Without BPF, systemd silently ignores a unit's rules for device
+# access.
 FLAGS = ("--capability=CAP_BPF,CAP_PERFMON", "--system-call-filter=bpf")
 # This is the timeout, in seconds, for a container to boot or for a condition to become true. It allows for a loaded
 # machine; passing tests need much less.

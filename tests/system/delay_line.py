@@ -11,8 +11,8 @@ import socket
 import sys
 import time
 
-# These constants are from packet(7). With checksum offloading, a frame arrives without a finished checksum.
-# PACKET_VNET_HDR adds a header that says so, which keeps the frame valid when it is forwarded.
+# These constants for raw sockets are from packet(7). The option PACKET_VNET_HDR is needed because of checksum
+# offloading: it tells the kernel that a forwarded frame's checksum has yet to be computed.
 ALL_PROTOCOLS, SOL_PACKET, PACKET_VNET_HDR = 3, 263, 15
 
 

@@ -55,10 +55,10 @@ def _compile_library(version):
 
 
 def _format_properties(owner, facts):
-    """Yields one device's properties (`facts`) as lines for the state file that the fake driver's C library reads.
+    """Converts a fake device's properties (`facts`) to the text lines that the fake driver's C library reads.
 
-    Each line has the form "OWNER.KEY VALUE". `owner` is the device's number: 0 is the driver itself, and 1, 2, ... are
-    the GPUs. The MIG slices of GPU 2, for example, are 200, 201, ...
+    For example, the line "2.mb 81920" says that device 2 has 81920 MiB. `owner` is the device's number: 0 is the driver
+    itself, and 1, 2, ... are the GPUs. The MIG slices of GPU 2 are 200, 201, ...
     """
     for key, value in facts.items():
         if key == "mig":
@@ -67,6 +67,7 @@ def _format_properties(owner, facts):
             for index, part in enumerate(value):
                 yield from _format_properties(100 * owner + index, part)
         elif key == "links":
+            # Each NVLink gets a line with the device number of the GPU at its other end.
             yield from (f"{owner}.link{index} {card + 1}" for index, card in enumerate(value))
         elif key in ("processes", "drawing"):
             yield f"{owner}.{key} {' '.join(f'{pid} {size}' for pid, size in value)}"
@@ -87,9 +88,9 @@ def _pci_properties(bus, all_buses):
 
 
 class FakeDriver:
-    """A fake NVIDIA driver for one simulated machine, with its library and state file in the new `directory`.
+    """Stands in for the NVIDIA driver, so that a real agent can be tested with GPUs that the test describes.
 
-    The other arguments are those of `set`.
+    The fake library and its state file are created in the new `directory`. The other arguments are those of `set`.
     """
 
     def __init__(self, directory, *gpus, **driver):

@@ -80,8 +80,8 @@ def with_linux_paths_hidden(function):
         fail_if_missing_on_macos(path)
         return function(path, *rest, **more)
 
-    # Sets such as `os.supports_dir_fd` tell callers which functions accept certain arguments. Add the wrapper to each
-    # set that contains the original function.
+    # Python lists in sets such as `os.supports_dir_fd` which functions accept an optional argument. Add the wrapper to
+    # the same sets as the original function, so that such feature checks still pass.
     for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if function in abilities:
             abilities.add(call)

@@ -25,6 +25,7 @@ def kill_all(home):
     """
 
     def kill_and_check_none_left():
+        # Freeze all the processes before killing any, so that none can react to another's death.
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for process in processes_of(home):
                 with contextlib.suppress(psutil.NoSuchProcess):

@@ -44,10 +44,10 @@ PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
 
 def marks_of(release):
-    """Returns the pytest marks for the run of a parametrised test against this shoal release.
+    """Returns the pytest marks that decide how often the compatibility tests run against this shoal release.
 
-    The latest release is always tested, the previous release is marked `long`, and any other is marked `big`. CI thus
-    tests only the last two releases, and does not get slower with each release.
+    The latest release gets no mark, so it is always tested. The previous release is marked `long`, and any older one
+    `big`. CI thus tests only the last two releases, and does not get slower with each release.
     """
     return {RELEASES[-1]: (), RELEASES[-2]: pytest.mark.long}.get(release, pytest.mark.big)
 
@@ -118,6 +118,7 @@ def unpacked(release):
     archive = subprocess.run([git, "-C", ROOT, "archive", release, *PACKAGES], capture_output=True, check=False)
     if archive.returncode != 0:
         pytest.skip("needs a clone with its history")
+    # Extract into a temporary folder and rename it afterwards, so that parallel tests never see a partial copy.
     folder.parent.mkdir(exist_ok=True)
     draft = Path(tempfile.mkdtemp(dir=folder.parent))
     draft.chmod(0o755)

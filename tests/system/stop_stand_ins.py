@@ -35,11 +35,15 @@ def exit_code(process):
 
 
 def train(*modes):
-    """Imitates a training job that saves a checkpoint after SIGTERM or SIGINT, and then exits.
+    """Stands in for a training job, for testing that shoal lets a job save a checkpoint when it is stopped.
 
-    The save succeeds only if the job's data loader process is still alive, and stdout and stderr are still writable.
-    `modes` may contain "plain" (install no signal handlers), "hangs" (never exit), "computes" (keep a CPU busy), and
-    "tee" (save only after the process that reads stdout has exited).
+    The job saves after SIGTERM or SIGINT, and then exits. The save succeeds only if the job's data loader process is
+    still alive, and its output is still writable. `modes` change the job's behaviour:
+
+    - "plain": install no signal handlers
+    - "hangs": never exit
+    - "computes": keep a CPU busy
+    - "tee": save only after the process that reads stdout has exited
     """
     received_signals = []
 
@@ -91,9 +95,10 @@ def _fork_data_loader():
 
 
 def serve(port):
-    """Runs a TCP server whose responses take CPU time. Each request is a number of seconds.
+    """Stands in for a busy model server, for testing that shoal lets a request finish before it stops a server.
 
-    The server sends "first" at once, computes for that many seconds, and then sends "rest".
+    Each TCP request is a number of seconds. The server sends "first" at once, uses the CPU for that many seconds, and
+    then sends "rest".
     """
     with socket.create_server(("127.0.0.1", int(port))) as server:
         note(os.getpid(), "pids")
@@ -229,8 +234,7 @@ class DockerRequest(socketserver.StreamRequestHandler):
             containers[str(process.pid)] = process, arguments[:image_index]
             return process.pid
         if verb == "ps":
-            # Turn "--filter=label=X" into "--label=X", and list the running containers that were started with that
-            # flag.
+            # `docker ps --filter=label=X` lists the running containers that were started with `--label=X`.
             label = arguments[-1].replace("--filter=", "--")
             return "\n".join(
                 pid for pid, (child, flags) in containers.items() if label in flags and child.poll() is None
@@ -240,8 +244,9 @@ class DockerRequest(socketserver.StreamRequestHandler):
             return exit_code(process)
         if verb == "kill":
             name = arguments[0].partition("--signal=")[2] or "KILL"
-            # Imitate a real container. There, the command is process 1 unless Docker was given --init, and process 1
-            # ignores signals that it does not handle. SIGSTKFLT, which shoal uses to kill containers, is such a signal.
+            # Drop the signal SIGSTKFLT unless the container was started with --init, as happens in a real container.
+            # There the command would be process 1, which ignores signals that it does not handle. This matters because
+            # shoal kills containers with SIGSTKFLT.
             if name != "STKFLT" or "--init" in flags:
                 process.send_signal(signal.Signals[f"SIG{name}"])
         return process.pid

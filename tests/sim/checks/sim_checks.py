@@ -43,9 +43,10 @@ def established_cluster(count, seed, *, settings=None, network=None, record=b"")
 
 
 def table_of(machine):
-    """Returns the parts of a node's member table on which all nodes must eventually agree, by node id.
+    """Returns a summary of a node's member table, by node id, so that the tables of two nodes can be compared.
 
-    Load measurements are left out, and a suspected member counts as alive.
+    The summary omits what may differ even in a healthy cluster: it has no load measurements, and a suspected member
+    counts as alive.
     """
     table = {}
     for entry in machine.node._core.table:
@@ -144,7 +145,11 @@ class MemberTableChecker:
         self._check_version_was_issued_by_member(entry.status, own_statuses.get(entry.node_id))
 
     def _check_status_has_not_gone_back(self, previous, status, state):
-        """Checks that a member's `status` is no older than before, and is newer if the member was dead and is back."""
+        """Checks that stale gossip has not overwritten an entry in a node's member table.
+
+        `previous` is the entry at the last check, and `status` and `state` are the entry now. The entry's version
+        number must never decrease. If a dead member has come back to life, the version number must have increased.
+        """
         previous_status, previous_state = previous
         old_order, new_order = precedence_key(previous_status), precedence_key(status)
         require(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
@@ -153,9 +158,10 @@ class MemberTableChecker:
         require(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
 
     def _check_version_was_issued_by_member(self, status, own_status):
-        """Checks that a peer's copy of a member's `status` has no higher version than the member's `own_status`.
+        """Checks that no other node has raised a member's version number, which only the member itself may do.
 
-        Members that have left the cluster are exempt.
+        `status` is another node's copy of the member's status, and `own_status` is the original. Members that have left
+        the cluster are exempt.
         """
         if own_status is not None and status.rank is not Rank.LEFT:
             version = (status.generation, status.incarnation)
@@ -263,8 +269,8 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     cluster.run(20.0)
     require_no_deaths(cluster, "P9 clock drift makes no node dead")
 
-    # A node takes its new version number from its wall clock when it restarts. Check that this works with a clock that
-    # is ten years off.
+    # Restart a node whose wall clock is ten years off, and check that it rejoins. The clock matters because a restarted
+    # node takes its new version number from it.
     cluster.crash(1)
     cluster.run(0.2)
     cluster.restart(1)
@@ -272,6 +278,7 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     require(cluster.is_converged(), "P9 a node restarted with a wrong clock is alive", alive_counts(cluster))
     require_no_deaths(cluster, "P9 clock steps make no node dead")
 
+    # Test a short and a long pause, each as a frozen process and as a suspended machine.
     _check_pause(cluster, 2, cluster.freeze, seconds=3.0)
     _check_pause(cluster, 3, cluster.suspend, seconds=3.0)
     _check_pause(cluster, 4, cluster.freeze, seconds=30.0)
@@ -405,9 +412,10 @@ def is_fully_connected(cluster):
 
 
 def stale_member_pairs(cluster, most=5):
-    """Returns up to `most` pairs (observer, subject) of running nodes where the observer's member table is wrong.
+    """Finds the nodes whose member tables are out of date. Returns up to `most` pairs of node indexes.
 
-    The table is wrong if it does not show the subject as alive, or has missed the subject's latest restart.
+    The pair (2, 5) means that node 2 does not show node 5 as alive, or has missed the latest restart of node 5. Only
+    running nodes are considered.
     """
     pairs = []
     for observer in cluster.running_machines():

@@ -76,8 +76,8 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
 
 def _keep_disturbing_nodes(cluster, count, rng, until):
     """Applies a random action to one of the `count` nodes, and repeats at random intervals until the time `until`."""
-    # Disturb only the second half of the nodes. The first half must run without a restart, so that any memory that
-    # those nodes leak can pile up.
+    # Pick the node from the second half of the cluster. The other nodes must never restart, so that their memory leaks
+    # can pile up.
     index = rng.randrange(count // 2, count)
     action = rng.randrange(4)
     if not cluster.machines[index].up:

@@ -22,8 +22,7 @@ from sim_checks import established_cluster, false_deaths
 
 CLAIMS = SectionKind.CLAIMS
 _OBSERVERS = 40
-# Seconds for which the simulation continues after the last change. A change that has still not arrived by then is
-# counted as if it arrived at that moment.
+# A measurement keeps running for this many seconds after the last change, so that gossip can deliver that change.
 _TAIL_SECONDS = 6.0
 
 
@@ -33,6 +32,7 @@ def claims_of_a_busy_node(serial, chance):
     Random jobs of up to three users occupy seven or eight of the GPUs. `serial` is the payload's version number, and
     `chance` is the random number generator.
     """
+    # Choose how many GPUs each job uses, and give each job random amounts of CPUs and memory.
     gpus_per_job = chance.choice(((4, 4), (4, 2, 1), (2, 2, 2, 1), (4, 1, 1, 1, 1), (2, 2, 1, 1, 1, 1)))
     jobs = [
         Shape(1000 * gpus, 4000 * chance.randint(1, 4), 8192 * chance.randint(1, 12), False) for gpus in gpus_per_job
@@ -119,13 +119,13 @@ class BusyCluster:
         self._next_publish_at = {owner: self._rng.uniform(0, self._publish_interval) for owner in self._owners}
         self._owners_with_pending_publish = set()
 
-        # Record when each change is made, and how long it takes to arrive.
+        # Set up the bookkeeping that measures how long each change takes to reach the other nodes.
         self._change_times = {owner: [] for owner in self._owners}
         self._serial_by_payload, self._received_serial, self._delays = {}, Counter(), []
         self._measured_from = float("inf")
 
-        # Wrap the simulator's method `execute`, through which all events of all nodes pass, to see when a change
-        # arrives at a node.
+        # Hook into the simulator to see when a change arrives at a node. All events of all nodes pass through its
+        # method `execute`.
         self._execute, self.cluster.execute = self.cluster.execute, self._execute_and_record_arrivals
         self._is_changing = True
         self._make_random_change()
@@ -137,7 +137,10 @@ class BusyCluster:
             self.cluster.power_off(index)
 
     def _make_random_change(self):
-        """Records a change on a random node, and schedules both the publication of this change and the next change."""
+        """Simulates a change of resource usage on a random node, and schedules the next such change.
+
+        The node gossips the change as soon as its rate limit allows.
+        """
         if not self._is_changing:
             return
         owner, cluster = self._rng.choice(self._owners), self.cluster
@@ -185,7 +188,7 @@ class BusyCluster:
         self._received_serial[owner, observer] = serial
 
     def measure(self, seconds, *, tail=_TAIL_SECONDS):
-        """Runs the cluster for `seconds`, and returns the traffic and the delays of the changes made in that time.
+        """Measures for `seconds` how fast gossip delivers changes, and how much traffic the nodes send.
 
         The cluster then runs for `tail` more seconds without new changes, so that the last changes can arrive.
         """
@@ -200,7 +203,8 @@ class BusyCluster:
 
         self._is_changing = False
         cluster.run(tail)
-        # Count each change that has still not arrived as if it arrived now.
+        # Gossip may still not have delivered some updates to some nodes. Record the time elapsed so far as their
+        # latency, so that the statistics do not omit the slowest updates.
         for owner, change_times in self._change_times.items():
             for observer in self.observers:
                 self._record_arrival(owner, observer, len(change_times))

@@ -38,9 +38,10 @@ class Liar:
         self._chance = Random(seed)
         self._until = until
         self.told = Counter()
-        """How often each kind of forged message was chosen, by the name of the method that sends it."""
+        """A counter of the forged messages, by the name of the method that sends them, such as "_forge_cordon"."""
         self.peak = 0
-        """The most actions (such as sends and change events) that a single forged member table has caused on a node."""
+        """The largest number of actions, such as sending a packet, that one forged member table has made a node take.
+        """
 
     def begin(self):
         """Sends a random kind of forged message to all honest nodes every 0.2 s, until the end time."""
@@ -84,7 +85,7 @@ class Liar:
         self._cluster.inject_datagram(victim.index, data, self._me.address)
 
     def _random_honest_member(self):
-        """Picks a random honest node, and returns its entry in its own member table, as a template for forgeries."""
+        """Returns the true member table entry of a random honest node, as a template for forged messages."""
         return self._chance.choice(self._honest_machines()).node._core.me
 
     def _announce_invented_members(self, victim):
@@ -127,10 +128,10 @@ class Liar:
         self._send_gossip(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
 
     def _forge_update_and_advert(self, victim):
-        """Sends two lies to the node `victim` about the data that a random honest member has published.
+        """Sends the node `victim` two forged messages about a random honest member.
 
-        The first lie is an update whose forged sender is that member. The second lie advertises a version that does not
-        exist.
+        The first message is a data update that pretends to come from that member. The second announces a version of
+        that member's data that does not exist.
         """
         owner, version = self._random_honest_member(), self._chance.choice(_VERSIONS)
         update = items.pack_section_updates([SectionUpdate(SectionKind.CLAIMS, version, b"lie")])
@@ -159,9 +160,9 @@ class Liar:
         self._send_gossip(victim, request, items.pack_batch_numbers(items.HELD, [number + 1]))
 
     def _forge_section_kinds(self, victim):
-        """Tells the node `victim` that an honest member has published 15 types of data, some of which do not exist.
+        """Sends the node `victim` a forged list of the types of data that an honest member has published.
 
-        One entry of a member table can list at most 15 types.
+        The list has the maximum length of 15, and includes types that do not exist.
         """
         owner, first = self._random_honest_member(), self._chance.choice((0, 1, 16, 241))
         heads = tuple(
@@ -207,6 +208,7 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
     honest_deaths = [death for death in deaths if death.subject in honest_ids and death.observer != liar_index]
     require(not honest_deaths, "P17 no honest node is shown dead", honest_deaths[:3])
+    # Each honest node's member table must have stayed bounded, and must be correct about every honest node.
     for observer in honest:
         table = observer.node._core.table
         require(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
@@ -238,9 +240,10 @@ def _check_no_real_node_declared_dead(cluster):
 
 
 def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
-    """Checks that a new node can join although invented members fill all member tables to their limit of `most`.
+    """Checks that a flood of fake members cannot keep a real node from joining the cluster.
 
-    Returns the seconds until every old node had the new node's data, and the new node showed every old node alive.
+    A malicious node first fills every member table to its limit of `most` entries. Returns the seconds until the new
+    node and the `count` old nodes know each other.
     """
     cluster = cluster_full_of_invented_members(seed, count, most)
     began_at, new = cluster.now, cluster.add().index
@@ -259,16 +262,20 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
 
 
 def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
-    """Checks that the nodes detect the invented members that fill their member tables of `most` entries.
+    """Checks that the cluster recovers after a malicious node has announced hundreds of members that do not exist.
 
-    No invented member may be shown alive after `within` seconds. All invented members must be declared dead one
-    suspicion timeout later. Returns the seconds until no invented member was shown alive.
+    The cluster has `count` real nodes, and the fake members fill each member table to its limit of `most` entries.
+    Returns the seconds until no fake member was shown alive.
     """
     cluster = cluster_full_of_invented_members(seed, count, most)
     began, nodes = cluster.now, [machine.node for machine in cluster.machines]
+
+    # The fake members answer no ping. So in `within` seconds, only the real nodes must still count as alive.
     found_out = cluster.run_until(lambda: all(node.alive == count for node in nodes), within)
     require(found_out, "P17 invented members are not shown alive", [node.alive for node in nodes])
     took = cluster.now - began
+
+    # The fake members are now suspects. After the suspicion timeout, all of them must have been declared dead.
     cluster.run(suspicion_timeout(nodes[0].settings, most, 0))
     require(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
     _check_no_real_node_declared_dead(cluster)
@@ -276,7 +283,10 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
 
 
 def _check_entry_matches_owner(observer, owner):
-    """Checks that what the node `observer` knows about the node `owner` matches what `owner` says about itself."""
+    """Checks that forged gossip has left no trace in what the node `observer` knows about the node `owner`.
+
+    The observer's copy is compared with what `owner` says about itself.
+    """
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
     require(shown is not None, "P17 an honest node is known", observer.index, owner.index)
     require(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)

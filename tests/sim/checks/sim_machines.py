@@ -38,7 +38,7 @@ _ADMIN = Caller(0, frozenset(), Level.ADMIN)
 
 
 class FakeSocket:
-    """An in-memory replacement for both the UDP socket and the TCP server of one agent."""
+    """Stands in for an agent's UDP socket and TCP server, so that simulated agents communicate in memory."""
 
     ipv6_scope_id = 0
     serve = invitation_handler = None
@@ -162,9 +162,9 @@ class Machine:
         return [each for each in self.lab.running if each.node_id in self.members("alive")]
 
     def missed(self):
-        """Returns the names of the peers that the agent reports as absent, by node id.
+        """Returns the names of the peers that the agent reports as missing, by node id.
 
-        These peers have not been seen since the agent started, or have been dead for a day.
+        A peer is missing if the agent has not seen it since starting, or if it has been dead for a day.
         """
         status = self.agent.handle.status()
         return {peer["node_id"]: peer["name"] for peer in status["missed"] + status["long_dead"]}
@@ -175,13 +175,14 @@ class Machine:
     async def rotate(self, key):
         """Replaces the cluster's encryption key with `key`, in the same steps as `shoal keys rotate`.
 
-        Nodes that are offline miss the new key. The rotation waits for some of them, and gives up on the others.
-        Returns the names of both groups, as (awaited, not awaited). The old keys are removed only if no node is
-        awaited.
+        Offline nodes cannot receive the new key. Returns two lists of their names: the nodes that the rotation is
+        waiting for, and the nodes that it has given up on.
         """
+        # Distribute the new key, and start to encrypt with it once all online members have it.
         not_awaited = (await self.call("keys_rotate", key=key_text(key)))["not_awaited"]
         await self._wait_for_all_members(key, "have")
         await self.call("keys_use", id=key_id(key))
+        # If the rotation is waiting for an offline node, keep the old keys so that this node can still rejoin.
         if awaited := (await self._wait_for_all_members(key, "using"))["gone_lacking"]:
             return awaited, not_awaited
         for old in (await self.call("keys_list"))["keys"]:
@@ -247,15 +248,13 @@ class Lab:
         return self.machines[-len(names) :]
 
     async def skip(self, seconds):
-        """Advances the clock by `seconds`, in jumps of up to about a day, without simulating the time in between.
-
-        To an agent, a jump looks as if its process had been paused or its peers had gone silent. To hide the jump, this
-        method resets the timestamps from which the agents detect both conditions.
-        """
+        """Fast-forwards the virtual clock by `seconds`, in jumps of up to about a day, to test long timeouts."""
         while seconds > 0:
             await trio.testing.wait_all_tasks_blocked()
             self.clock.jump(min(seconds, 1.1 * DAY))
             seconds -= 1.1 * DAY
+            # Hide the jump from the agents. They would otherwise conclude that their process had been paused, or that
+            # their peers had gone silent.
             for machine in self.running:
                 machine.agent.parts.driver._last_resumed_at = trio.current_time()
                 if len(machine.cluster()) > 1:

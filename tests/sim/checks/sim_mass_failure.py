@@ -21,8 +21,8 @@ from shoal.gossip.values import effects
 sys.path.append(str(Path(__file__).parents[2] / "system"))
 from releases import unpacked
 
-# The commit of shoal 0.5.0, for comparing how fast mass failures are detected. In later releases, a node that hears of
-# a suspected failure immediately probes further members.
+# This git commit is shoal 0.5.0, the baseline for how fast mass failures are detected. Later releases detect them
+# differently: a node that hears of a suspected failure immediately probes further members.
 RELEASE = "15f608c0"
 # The types of data that a typical agent gossips about itself (one with GPUs, an encryption key and a worker). The
 # simulated nodes publish all of these types, so that their messages have a realistic size.
@@ -34,7 +34,7 @@ class Figures(NamedTuple):
     seconds: float
     """The seconds until every node showed the true state of the cluster, or `LIMIT_SECONDS` if that never happened."""
     false_verdicts: int
-    """How often a node declared another node dead although it could reach that node, summed over all nodes."""
+    """The number of false positives: how often any node declared another node dead although it was reachable."""
     peak_bytes: int
     """The largest number of bytes that any one node sent by UDP within one second."""
 

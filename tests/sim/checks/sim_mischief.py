@@ -9,7 +9,8 @@ from shoal.gossip import SectionKind
 from shoal.gossip.simulator.cluster import Network
 from shoal.gossip.values.member import SECTION_KIND_LIMIT
 
-# A valid type number for gossiped data that no release uses yet. Nodes must store and relay data of unknown types.
+# Each type of gossiped data has a number, and no release uses this number yet. Tests publish data with it, to check
+# that nodes store and relay types that they do not know.
 UNKNOWN_KIND = SECTION_KIND_LIMIT - 1
 
 

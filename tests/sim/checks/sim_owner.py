@@ -30,7 +30,10 @@ class Meeting:
 
 
 class Owner:
-    """Performs random administrative actions on the machines of `lab`, and checks the agents' guarantees in between."""
+    """A simulated administrator for randomised tests, who reboots, moves and reinstalls the machines of `lab`.
+
+    Between these actions, the class checks that the machines find each other again and form a cluster.
+    """
 
     def __init__(self, lab, rng):
         self.lab, self.rng = lab, rng
@@ -38,22 +41,28 @@ class Owner:
         self.meetings = collections.defaultdict(dict)
         """The last time that two nodes were in the same cluster, as `meetings[node_id][peer_id]`."""
         self.removed = collections.defaultdict(set)
-        """Maps each node's id to the ids of peers that it knows are gone for good, by `shoal forget` or a reinstall."""
+        """For each node id, the peers that this node knows to have been removed, by `shoal forget` or a reinstall."""
         self.awaited_since = collections.defaultdict(dict)
-        """When each node was first seen waiting for an offline peer to return, as `awaited_since[node_id][peer_id]`."""
+        """The time since which a node has been waiting for an offline peer, as `awaited_since[node_id][peer_id]`."""
         self.backups, self.restored_at = {}, collections.defaultdict(float)
         self.next_key = None
         """The new encryption key while a key rotation is unfinished; None at other times."""
         self.is_settled = False
 
     async def live(self, steps=18):
-        """Sets up a cluster, performs `steps` random actions, and finally checks that all machines meet again."""
+        """Runs one randomised test of whether machines rejoin their cluster after reboots, power cuts and the like.
+
+        The test performs `steps` random actions. `settle` waits until the running machines have found each other, and
+        fails the test if they do not.
+        """
+        # Start a cluster of up to four machines, named "a" to "d".
         initial_size = self.rng.randint(min(2, self.size), self.size)
         await self.lab.add(*"abcd"[:initial_size])
         await self.settle()
+
         for _ in range(steps):
             action, machine = self.draw_action()
-            # After a quarter of the actions, continue at once instead of waiting for the cluster to settle.
+            # After a quarter of the actions, continue at once, so that the next action hits a cluster in flux.
             is_hasty = self.rng.random() < 0.25
             print(f"{trio.current_time():.0f} s: {action.__name__} {machine}{', and at once' * is_hasty}")
             await action(machine)
@@ -61,6 +70,8 @@ class Owner:
             await trio.sleep(0.3)
             if not is_hasty:
                 await self.settle()
+
+        # Finally, switch on every machine that is off, and check the whole cluster.
         await self.start_all(None)
         self.is_settled = False
         await self.settle()
@@ -211,7 +222,7 @@ class Owner:
             self.next_key = None
 
     def record_witnessed_stop(self, machine, end):
-        """Records that the machine is about to stop, on behalf of each peer that is currently connected to it.
+        """Notes in the test's records which peers will see the machine stop: those that are connected to it now.
 
         `end` is "left" for a graceful shutdown, and "dead" for a power cut.
         """
@@ -223,10 +234,10 @@ class Owner:
     # The methods below check the agents' guarantees.
 
     async def settle(self):
-        """Waits until all machines that must find each other have done so, and then checks each running agent.
+        """Waits until the cluster has converged after an action, and fails the test if that takes four minutes.
 
-        The member lists must stay correct and unchanged for 8 s, which gives the agents time to save their peers. The
-        test fails if that takes over four minutes. The final check covers what each agent knows of absent nodes.
+        The cluster has converged when all member lists have been correct and unchanged for 8 s. That time also lets the
+        agents save their peers to disk.
         """
         if self.is_settled:
             return
@@ -242,6 +253,7 @@ class Owner:
             previous_member_lists = None if problems else member_lists
             await trio.sleep(2 if problems else 8)
         self.is_settled = True
+        # Record which machines are now in contact, and check what each agent knows about the offline machines.
         for machine in self.lab.running:
             self.record_cluster_peers(machine)
             self.check_absent_peers(machine)
@@ -257,7 +269,7 @@ class Owner:
                     yield f"{machine} has not found {other}"
 
     def must_find(self, machine, other):
-        """Returns True if the documented guarantees require `machine` to get into contact with the machine `other`."""
+        """Returns True if shoal guarantees that `machine` finds the machine `other` without manual help."""
         if other in machine.cluster():
             return True
         is_understood = not self.lab.key or machine.agent.parts.keys.ring.in_use in other.agent.parts.keys.ring.ids
@@ -266,8 +278,8 @@ class Owner:
         meeting = self.meetings[machine.node_id].get(other.node_id)
         if not self.lab.key or meeting is None or meeting.host != other.host:
             return False
-        # The guarantee has one exception. Normally, a node that shut down gracefully contacts its peers when it
-        # returns. But if either node was restored from a backup, each may wait for the other to make contact.
+        # The guarantee has one exception. Suppose that `other` shut down gracefully, so it is expected to make contact
+        # when it returns. If either machine has since been restored from a backup, each may wait for the other.
         is_restored = max(self.restored_at[machine.node_id], self.restored_at[other.node_id]) > meeting.at
         return not (is_restored and meeting.end == "left" and meeting.own_host == machine.host)
 
@@ -282,7 +294,10 @@ class Owner:
                 meetings[other.node_id] = Meeting(trio.current_time(), other.host, other.name, machine.host)
 
     def check_absent_peers(self, machine):
-        """Checks that the machine's agent waits for the right offline nodes to return, and not for too long."""
+        """Checks the list of offline peers that the machine's agent expects to return.
+
+        The list must not contain removed peers, keep a peer for too long, or lose a peer too early.
+        """
         members = machine.members("alive", "dead", "left")
         awaited = {*machine.missed(), *(machine.agent.parts.keys.key_distribution().gone if machine.key else ())}
         assert not awaited & self.removed[machine.node_id], f"{machine} waits for a forgotten or reinstalled node"
@@ -290,7 +305,10 @@ class Owner:
         self._check_recently_dead_peers_are_remembered(machine, members)
 
     def _check_wait_lasts_at_most_a_week(self, machine, peer_ids):
-        """Checks that the machine has waited at most a week for these peers, which are no longer in its member list."""
+        """Checks that the machine gives up on an offline peer within a week after its member list drops the peer.
+
+        `peer_ids` are the dropped peers that the machine still expects to return.
+        """
         now, before = trio.current_time(), self.awaited_since[machine.node_id]
         since = self.awaited_since[machine.node_id] = {peer_id: before.get(peer_id, now) for peer_id in peer_ids}
         assert all(now - at < 7.1 * DAY for at in since.values()), f"{machine} has waited for over a week"
@@ -314,11 +332,12 @@ class Owner:
         return meeting.end == "dead" and machine.started_at < meeting.at > trio.current_time() - 6.9 * DAY
 
     def check_lockouts(self, desk, not_awaited):
-        """Checks which machines a finished key rotation has locked out of the cluster.
+        """Checks that a key rotation has not locked a machine out of the cluster unfairly.
 
         A machine that is off during the rotation misses the new key. That is acceptable only if the machine has been
-        off for long, and the rotation has warned about it. `not_awaited` holds the names in that warning, and `desk` is
-        the machine that ran the rotation.
+        off for long, and the rotation has printed a warning with its name.
+
+        `not_awaited` holds the names in that warning, and `desk` is the machine that ran the rotation.
         """
         for machine in self.lab.machines:
             meeting = self.meetings[desk.node_id].get(machine.node_id)

@@ -42,9 +42,10 @@ def killed_agent_is_dead_soon(seed, *, count=32):
 
 
 def silent_machine_gets_the_full_suspicion(seed, *, count=32):
-    """Checks that a machine that loses power is declared dead only after being suspected for more than 4.5 s.
+    """Checks that a machine that loses power is suspected for more than 4.5 s before it is declared dead.
 
-    A shorter timeout applies only to a machine that actively refuses packets.
+    Failure detection has a fast path for a machine that refuses packets, which shows that its agent has crashed. A
+    machine that is merely silent must not take that path.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
@@ -61,10 +62,10 @@ def silent_machine_gets_the_full_suspicion(seed, *, count=32):
 
 
 def filters_make_no_node_dead(seed, *, count=64, share=1.0, seconds=60.0, both=False, tracking=True):
-    """Checks that no node is declared dead while the firewall of machine 0 rejects a `share` of the other nodes.
+    """Checks that a firewall that rejects gossip packets does not get any node declared dead.
 
-    With `both`, those nodes also reject the packets of machine 0. With `tracking`, the firewalls are stateful, and let
-    replies in.
+    The firewall is on machine 0, and rejects the fraction `share` of the other nodes. With `both`, those nodes also
+    reject the packets of machine 0. With `tracking`, the firewalls are stateful, and let replies in.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)

@@ -101,10 +101,10 @@ def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
 
 
 def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
-    """Checks that a node that receives no packets for a long time suspects only a limited number of peers at once.
+    """Checks that a node whose incoming packets are all dropped does not accuse the whole cluster of failing.
 
-    The node must notice that it is isolated, and its suspicions must not make the healthy nodes declare each other
-    dead.
+    To that node, every peer looks dead. The node must notice that it is isolated, and suspect only a few peers at a
+    time. Its suspicions must not make the healthy nodes declare each other dead.
     """
     cluster = established_cluster(count, seed)
     cluster.run(5.0)
@@ -167,9 +167,9 @@ def news_is_sent_a_limited_number_of_times(seed, *, count=16):
 
 
 def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
-    """Checks that an update that gossip has lost still reaches all nodes in `within` seconds, by a full state sync.
+    """Checks that anti-entropy (a full state sync) delivers an update whose gossip packets were all lost.
 
-    The nodes must start that sync as soon as their tables stop changing, long before the periodic sync is due.
+    The update must reach all nodes in `within` seconds, which is long before the periodic sync is due.
     """
     cluster = established_cluster(count, seed)
     cluster.run(40.0)
@@ -179,8 +179,8 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
     publisher = cluster.machines[7].node._parts
     publisher.broadcaster.clear()
-    # This check tests the sync that starts when differing tables have stopped changing. A sync also starts when the
-    # tables have differed for longer than a backoff. So make that backoff long, as after a busy period.
+    # Two triggers start an early sync: the nodes' tables differ and have stopped changing, or they have differed for
+    # longer than a backoff. Make the backoff long, so that only the first trigger is tested.
     sync = publisher.stream_sync
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
@@ -236,6 +236,7 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
 
     cluster.tap = count_reflected_bytes
     member = own_status_of(cluster, 5)
+    # Send the packets to node 1, with a source address outside the cluster.
     for number in range(packets):
         if unknown_senders:
             sender = SenderStatus(cluster.rng.randbytes(16), member.generation, 0)

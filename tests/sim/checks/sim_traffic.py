@@ -5,14 +5,14 @@ from __future__ import annotations
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import established_cluster, require
 
-# Maximum bytes per second that a node may send during a fault. Gossip can send a full packet of 1228 bytes to 3 nodes,
-# 5 times a second. The factor 2 allows as much again for pings, acks and relayed pings.
+# A node may send at most this many bytes per second during a fault. Gossip sends up to 1228 bytes to 3 nodes, 5 times a
+# second. The factor 2 allows as much again for pings, acks and relayed pings.
 MAX_BYTES = 2 * 5 * 3 * 1228
-# Maximum bytes per second that a node may send while it has a long backlog of updates. Such a node gossips to four
+# This higher limit, in bytes per second, applies to a node with a long backlog of updates. Such a node gossips to four
 # times as many peers as usual.
 MAX_BYTES_OF_LONG_QUEUE = 4 * MAX_BYTES
-# Maximum bytes per second that a node may send after mass crashes or a partition. The limit is lower than under packet
-# loss, because fewer peers are left to send pings that the node must answer.
+# This limit, in bytes per second, applies after many nodes have crashed or been cut off. It is lower than the limit
+# under packet loss, because fewer peers are left whose pings a node must answer.
 MAX_BYTES_OF_DEATHS = 3 * MAX_BYTES
 # Maximum bytes and packets per second that a node sends in an idle cluster.
 IDLE_BYTES, IDLE_PACKETS = 221, 2.05
@@ -77,6 +77,7 @@ def is_bounded(seed, *, fault, count=32):
     cluster.seeds = [0, 1]
     cluster.run(5.0)
     fault(cluster)
+    # Measure the traffic in 30 windows of 3 s while the fault lasts.
     for _ in range(30):
         for octets, _, streams in traffic(cluster, 3.0):
             require(octets <= MAX_BYTES and streams <= MAX_BYTES, "P6 bytes in a fault", octets, streams)

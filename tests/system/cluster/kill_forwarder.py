@@ -38,7 +38,8 @@ STEPS = (*UNSENT, "before-reply", "after-reply", "before-answer", "after-answer"
 # sending. Case number N claims GPU number N, and uses its own name as the claim id.
 CASES = [f"{name}:{at}" for name, at in itertools.product(("claim", "hold", "renew", "release"), STEPS)]
 FORK = multiprocessing.get_context("fork")
-# This array in shared memory has one flag for each test case. A flag is cleared when that case's call has been paused.
+# This array in shared memory tells the test which API calls have yet to reach their pause. It has one flag for each
+# test case, which is cleared at the pause.
 is_before_step = FORK.RawArray("b", len(CASES))
 # The test adds this many seconds to the GPU node's clock, so that leases expire without a real wait.
 clock_offset = FORK.RawValue("i", 0)
@@ -46,9 +47,10 @@ current_case = contextvars.ContextVar("current", default="")
 
 
 async def suspend_at_step(name):
-    """Pauses the current API call forever, if `name` is the point at which its test case wants the call paused.
+    """Acts as a breakpoint called `name`: pauses the current API call forever if its test case names this point.
 
-    For example, the case "renew:half-sent" pauses at "half-sent". Each case pauses only once, so a retry runs normally.
+    For example, the test case "renew:half-sent" pauses at "half-sent". Each case pauses only once, so a retry runs
+    normally.
     """
     case = current_case.get()
     if case.endswith(f":{name}") and is_before_step[CASES.index(case)]:
@@ -86,8 +88,8 @@ def run_forwarder(seed):
     original_take_idle = ConnectionPool.take_idle_connection
 
     async def ask(agent, node, name, arguments, caller):
-        # The claim id, such as "renew:half-sent", says where this call must pause. Put the id in a context variable, so
-        # that the patched network functions can read it.
+        # The test uses each claim's id to name the test case: "renew:half-sent" means "pause this renewal when half of
+        # it has been sent". Store the name where the patched socket functions, which do the pausing, can read it.
         current_case.set(arguments.get("claim_id", ""))
         return await between_steps(original_ask, None, "before-answer")(agent, node, name, arguments, caller)
 
@@ -102,6 +104,7 @@ def run_forwarder(seed):
         # that case, so that the call really has to connect.
         return None if current_case.get().endswith(":before-connect") else original_take_idle(pool, route)
 
+    # Patch a breakpoint into each stage of a forwarded call: connecting, sending, and receiving the reply.
     remote.RemoteCallSender.forward_call = ask
     tcp._send_frame = send_in_halves
     # Lengthen the timeout of forwarded calls, because the test keeps them paused for a while.
@@ -121,9 +124,10 @@ def run_target():
 
 
 def run_client(case):
-    """Makes the call of one test case, such as "renew:half-sent", through the forwarding agent.
+    """Runs the client process of one test case, which makes one API call through the forwarding agent.
 
-    After a response, the process sleeps until it is killed. After a `ShoalError`, the process exits with code 0.
+    `case` names the call and the point at which it gets paused, such as "renew:half-sent". If the call fails with a
+    `ShoalError`, the process exits with code 0.
     """
     name = case.split(":")[0]
     gpu = CASES.index(case)
@@ -132,6 +136,8 @@ def run_client(case):
         answer = getattr(client, name)(case, node="two", **arguments)
         if name == "hold":
             stack.enter_context(answer)
+        # Only a case that pauses after the response may get this far. Report that it has reached its pause, and sleep
+        # until the test kills this process.
         assert case.endswith("after-answer"), f"{case} missed its step"
         is_before_step[gpu] = False
         signal.pause()
@@ -204,8 +210,9 @@ def expected_lease_in_ttls(case, victims):
     if call_name == "release":
         return 0
     if victims == "client":
-        # When a client dies, its agent releases the client's new claim at once. The exception is a `claim` call whose
-        # response the client had already received.
+        # Here the client was killed while requesting GPUs, and its agent survived. The agent releases GPUs that were
+        # granted to a dead client. They stay granted only if the call was `claim` and the client had already received
+        # the response.
         return 1 if case == "claim:after-answer" else 0
     return 1
 
@@ -235,16 +242,16 @@ def start_calls_and_wait_for_steps():
 
 
 def check_owners():
-    """Checks that killing processes has left no GPU with two owners.
+    """Checks that no GPU can be granted twice after API calls were interrupted by a kill.
 
-    Sets the clock to shortly before the leases expire.
+    Each interrupted call concerned one GPU. For each GPU, a rival now tries to claim it, and then the original client
+    retries its own claim:
 
-    For each GPU, the test makes a competing claim, and then retries the interrupted claim:
-
-    - If the interrupted claim exists, the competitor must be denied. The retry must return the same fencing token.
-    - If it does not exist, the competitor must get the GPU. The retry must be denied.
+    - If the original claim exists, the rival must be denied. The retry must return the same fencing token.
+    - If it does not exist, the rival must get the GPU. The retry must be denied.
     """
     held = fences()
+    # Set the clock to shortly before the leases expire.
     clock_offset.value += TTL - 300
     for gpu, case in enumerate(CASES):
         assert bool(claim(TARGET, f"rival-{gpu}", gpu)) == (case not in held), case
@@ -289,6 +296,7 @@ def main():
                     until(lambda client=client: client.exitcode, 0)
         if kills_forwarder:
             forwarder = start_forwarder()
+        # Check that exactly the right claims have survived, and that no GPU is granted twice or leaked.
         wait_for_expected_leases(victims)
         check_owners()
         check_nothing_leaked()

@@ -31,9 +31,11 @@ from shoal.agent.node.state.change_log import ChangeLog
 CONFIG, SOCKET, CALL, VICTIMS = sys.argv[1:]
 TTL = 1000
 FORK = multiprocessing.get_context("fork")
-# This shared counter says how many of the possible kill points the current API call has passed.
+# The test puts breakpoints into the agent's handling of an API call. This counter in shared memory says how many of
+# them the current call has passed.
 steps = FORK.RawValue("i", 0)
-# The agent pauses itself at the kill point with this number, so that the test can kill it there.
+# This integer in shared memory tells the agent where to freeze, so that the test can kill it at an exact point. For
+# example, 3 means the third breakpoint in the handling of the API call.
 stop_at = FORK.RawValue("i", 0)
 # The test adds this many seconds to the agent's clock, so that leases expire without a real wait.
 clock_offset = FORK.RawValue("i", 0)
@@ -41,10 +43,10 @@ stopped_at = FORK.RawArray("c", 200)
 
 
 def step(name):
-    """Marks a point in the agent's code at which the test may kill a process. `name` describes the point.
+    """Acts as a breakpoint in the agent's code, at which the test may kill a process. `name` describes it.
 
-    The points are counted, starting just before the agent changes its table of claims. At the point whose number the
-    test has chosen, the agent pauses itself with SIGSTOP.
+    The test chooses a breakpoint by number, and the agent freezes itself there with SIGSTOP. Counting starts just
+    before the agent changes its table of claims.
     """
     if steps.value < stop_at.value and (steps.value or name == "before the ledger"):
         steps.value += 1
@@ -86,7 +88,11 @@ def with_step_before_each_line(write):
 
 
 def run_agent():
-    """Runs an agent that is patched to stop at a chosen point of a call, and whose clock can be set forward."""
+    """Runs an agent with breakpoints patched in, so that the test can kill it at an exact point of an API call.
+
+    The breakpoints surround the change to the table of claims, the write to disk, and the response. The test can also
+    set this agent's clock forward.
+    """
     for change in ("grant", "renew", "release"):
         setattr(ClaimLedger, change, between_steps(getattr(ClaimLedger, change), "the ledger"))
     # The agent saves claims by appending to a log, or, on a slow disk, by rewriting the whole state file. Cover both
@@ -157,13 +163,14 @@ def start_agent():
 
 
 def kill_at_step(number, agent):
-    """Runs the call until the agent stops itself at step `number`, and then kills the agent, the client or both.
+    """Starts the API call under test, and kills the agent, the client or both at the breakpoint `number`.
 
     Returns a running agent process (a new one if `agent` was killed), and whether the client survived and got a
     response.
     """
     steps.value, stop_at.value = 0, number
     client = start(run_client)
+    # Wait until the agent has frozen itself at the breakpoint.
     assert os.WIFSTOPPED(os.waitpid(agent.pid, os.WUNTRACED)[1])
     print(stopped_at.value.decode(), flush=True)
     for victim in {"agent": [agent], "client": [client], "both": [client, agent]}[VICTIMS]:
@@ -177,17 +184,19 @@ def kill_at_step(number, agent):
 
 
 def check_owners(is_answered):
-    """Checks that no GPU has two owners after a kill. Sets the clock to shortly before the client's lease expires.
+    """Checks that no GPU can be granted twice after an API call was interrupted by a kill.
 
-    GPU 0 belongs to a claim that was not involved. GPU 1 is the subject of the interrupted API call. `is_answered` says
-    whether that call got a response; if so, its effect must have survived the kill.
+    The interrupted call concerned GPU 1. `is_answered` says whether the client got a response; if so, the call's effect
+    must have survived the kill. GPU 0 belongs to a bystander, whose claim must be intact.
     """
+    # A claim made with `hold` ends with its client's connection, so wait until only the bystander's claim is left.
     if (CALL, VICTIMS) == ("hold", "client"):
         until(lambda: len(call("claims")["claims"]) == 1, "the end of the dead client's claim")
     # Set the agent's clock forward to 300 s before the lease of the client's claim expires.
     lease_seconds = 2 * TTL if is_answered and CALL == "renew" else TTL
     clock_offset.value += lease_seconds - 300
     assert not claim("thief", 0), "the bystander's GPU was granted twice"
+    # Let a rival try to claim GPU 1, and then retry the client's own claim ("mine").
     rival = claim("rival", 1)
     if CALL == "release":
         assert rival or not is_answered, "a released claim came back"
@@ -217,6 +226,7 @@ def main():
     gc.freeze()
     agent = start_agent()
     while stopped_at.value != b"after the answer":
+        # Give GPU 0 to a bystander. `renew` and `release` also need an existing claim to act on.
         fence = claim("bystander", 0, ttl_s=2 * TTL)
         if CALL in ("renew", "release"):
             fence = claim("mine", 1)

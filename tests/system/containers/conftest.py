@@ -96,6 +96,6 @@ def booted(tmp_path_factory):
 
 @pytest.fixture
 def box(booted):
-    """Yields the shared test machine. Afterwards, removes the jobs and containers that a failed test may have left."""
+    """Yields the test machine that has Docker and Podman. Afterwards, removes any leftover jobs and containers."""
     yield booted
     booted.run("shoal cancel --all; docker ps -aq | xargs -r docker rm -f; podman rm -af -t 0; rm -f gpu-*")

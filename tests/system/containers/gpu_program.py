@@ -52,8 +52,8 @@ class Server(BaseHTTPRequestHandler):
         self.end_headers()
         if self.path == "/prompt":
             note("asked")
-            # Compute for 25 s without sending anything. shoal lets requests finish before it stops a server, but gives
-            # up after 15 s of inactivity. This loop tests that CPU use counts as activity.
+            # Simulate a slow response: use the CPU for 25 s without sending anything. When shoal drains a server, it
+            # gives up after 15 s of inactivity, and the test checks that CPU use counts as activity.
             until = time.monotonic() + 25
             while time.monotonic() < until:
                 sum(range(1_000_000))

@@ -30,9 +30,10 @@ class Program(subprocess.Popen):
 
 
 class Machine:
-    """A simulated machine with one GPU, on which a test starts standalone and embedded agents.
+    """Stands in for a machine with one GPU, for testing how several agents on one machine share that GPU.
 
-    All these agents join the cluster of `desk`, an agent without GPUs. The attribute `shoal` is a client of `desk`.
+    A test starts standalone agents and agents embedded in programs. All join the cluster of `desk`, an agent without
+    GPUs. The attribute `shoal` is a client of `desk`.
     """
 
     def __init__(self, agents, directory, stack):

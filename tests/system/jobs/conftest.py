@@ -49,7 +49,7 @@ def is_alive(process):
 
 
 class Family:
-    """A test job with two child processes (the program `FAMILY`), which runs under `shoal exec`.
+    """Stands in for a job with child processes, for testing that `shoal exec` controls the whole process tree.
 
     `exec` is the `shoal exec` process, `command` lists the job's three processes, and `claim` is the job's claim id.
     `keeper` is the job's parent process, which holds the claim.

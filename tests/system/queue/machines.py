@@ -63,7 +63,9 @@ def _mount_commands_to_expose_python():
 
 
 def _role_of_process(process):
-    """Returns which part of shoal a process is, or the process name if it is none of these:
+    """Classifies a process by its command line, so that a test can kill one specific part of shoal.
+
+    Returns one of these roles, or else the process name:
 
     - "agent": the node agent
     - "queue": a user's job queue
@@ -81,11 +83,14 @@ def _role_of_process(process):
 
 
 class Switches(ctypes.Structure):
-    """Shared memory through which a test injects faults into one machine, whose processes preload `faulty_libc.c`.
+    """The fault injection switches of one simulated machine, in memory that the test shares with its processes.
 
-    `clock_step` is the number of seconds added to the wall clock. `store_fails` makes reads and writes of the job
-    database fail with EIO, and `store_errors` counts those failures. `no_sockets` stops the job queue from creating its
-    socket in the home directory.
+    Those processes preload `faulty_libc.c`, which acts on these fields:
+
+    - `clock_step`: the seconds to add to the wall clock
+    - `store_fails`: if set, reads and writes of the job database fail with EIO
+    - `store_errors`: a counter of those failures
+    - `no_sockets`: if set, the job queue cannot create its socket in the home directory
     """
 
     _fields_ = tuple((name, ctypes.c_int64) for name in ("clock_step", "store_fails", "store_errors", "no_sockets"))

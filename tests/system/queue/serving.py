@@ -152,6 +152,7 @@ def call(kind, head):
     ask = make_request_function(kind, head)
     counts = Counter()
     with Client() as shoal:
+        # Cycle through 20 routing keys. The key decides in which order the workers are tried.
         for key in itertools.cycle(map(str, range(20))):
             if Path("stop").exists():
                 return

@@ -29,9 +29,9 @@ def note(event, **fields):
 
 
 class Counter:
-    """An actor that counts the messages that it handles, one at a time, and saves the count in a shared database.
+    """Stands in for a stateful actor: it counts its messages, and saves the count in a shared database.
 
-    `name` is the key of the saved state. Only one actor at a time should use each key.
+    `name` is the key of the saved state. The tests check that only one actor at a time writes to each key.
     """
 
     def __init__(self, claim_id, name):
@@ -64,12 +64,13 @@ class Counter:
 
 @contextlib.asynccontextmanager
 async def hold_claim(shoal, request):
-    """Holds a claim on resources for a new actor. Yields the claim, and a function that announces the actor as ready.
+    """Holds the resource claim of a new test actor during the `async with` block.
 
-    The test's `request` selects one of three client methods, so that all three get tested:
+    Yields the claim, and an async function that marks the actor as ready in service discovery. The client `shoal` has
+    three methods for holding a claim, and the test's `request` selects which to exercise:
 
     - `actor` takes over a claim that the test has made.
-    - `keep` does the same, but does not list the actor until it is ready (`request["is_hidden"]`).
+    - `keep` does the same, but keeps the actor out of service discovery until it is ready.
     - `reserve` makes a new claim.
     """
     service, labels = request["publish"], request["labels"]

@@ -12,8 +12,8 @@ import time
 import openai
 
 CLIENT = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0, timeout=90)
-# Each pair describes one client thread: (tokens per response, whether to stream). shoal usually stops a server 2 s
-# after it stops routing to it. The 60-token responses are meant to take longer than those 2 s.
+# Each pair describes one client thread: (tokens per response, whether to stream). The 60-token responses test
+# connection draining: they outlast the 2 s that shoal usually waits before it stops a server.
 CALLERS = [(3, False), (3, True), (60, False), (60, True)]
 stopping = threading.Event()
 
@@ -34,8 +34,12 @@ def ask(tokens, stream, key):
 
 
 def call(tokens, stream, key=None):
-    """Sends one request after another until the program stops, and prints the times and outcome of each as JSON."""
+    """Acts as one client of a load test: sends chat requests in a loop, and prints a JSON line about each.
+
+    Each request asks for `tokens` tokens. `stream` selects a streamed response, and `key` is an optional routing key.
+    """
     while not stopping.is_set():
+        # Record when the request was sent, when its response began to arrive, and which model answered.
         request = {"key": key, "stream": stream, "sent": time.time(), "begun": None, "model": None, "error": None}
         text = ""
         try:
@@ -44,6 +48,8 @@ def call(tokens, stream, key=None):
                 text += piece
         except Exception as error:  # noqa: BLE001 - a cut stream raises the errors of the HTTP library
             request["error"] = repr(error)
+
+        # The test model only ever says "hello", so a complete response is that word repeated `tokens` times.
         request |= {"is_whole": text.split() == ["hello"] * tokens, "ended": time.time()}
         os.write(1, f"{json.dumps(request)}\n".encode())
         if request["error"]:

@@ -25,8 +25,8 @@ LLAMA_SERVER = """#!/bin/sh
 export LD_PRELOAD=/usr/local/bin/slow_llama.so LLAMA_ARG_THREADS=1 LLAMA_ARG_N_PARALLEL=8 LLAMA_ARG_KV_UNIFIED=1
 exec /opt/llama/bin/llama-server "$@"
 """
-# Tell llama-server how to pool embeddings. A real embedding model has that setting in its file, but the tiny test model
-# does not.
+# This shell command sets environment variables for the model servers. LLAMA_ARG_POOLING says how to pool embeddings: a
+# real embedding model has that setting in its file, but the tiny test model does not.
 VARIABLES = "export LLAMA_ARG_POOLING=mean OLLAMA_NO_CLOUD=1"
 OLLAMA_MODEL = """
 ollama serve >/dev/null 2>&1 &
@@ -37,10 +37,11 @@ kill $!
 
 
 class HomeLab:
-    """A cluster of Debian containers called `names`, each with one simulated GPU that the keywords `gpu` describe.
+    """Stands in for a user's home cluster in end-to-end tests: one Debian container for each of the `names`.
 
-    The user ann types her commands on the first machine, which is the property `desk`. On every machine, her home
-    directory has a tiny model and an API key. `tree` is the containers' root file system.
+    Each container boots from the root file system `tree`, and has one fake GPU that the keywords `gpu` describe. The
+    user ann types her commands on the first machine, which is the property `desk`. Her home directory on every machine
+    has a tiny model and an API key.
     """
 
     def __init__(self, tree, network, directory, names, **gpu):
@@ -152,16 +153,17 @@ class HomeLab:
         return next(key for key in map(str, itertools.count()) if self.workers("--key", key)[0]["node"] == node)
 
     def settles(self, count, revision):
-        """Waits until exactly `count` model servers are running, and all are ready and have the version `revision`.
+        """Waits until a deployment has converged on exactly `count` ready model servers of the version `revision`.
 
-        `revision` identifies the version of the command that started a server. No leftover llama-server process may be
-        running. Returns a map from node name to the server's instance id.
+        `revision` is the version number of the servers' command. Returns a map from node name to the server's instance
+        id.
         """
 
         def workers_if_settled():
             time.sleep(1)
             workers = self.workers()
             states = [(worker["state"], worker["labels"].get("shoal.revision")) for worker in workers]
+            # Also count the actual processes, to detect a leftover server that shoal no longer lists.
             machines = self.running.values()
             server_counts = [machine.run("pgrep", "-cx", "llama-server", check=False) for machine in machines]
             is_settled = states == [("ready", revision)] * count and sum(map(int, server_counts)) == count

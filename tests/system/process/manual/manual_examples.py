@@ -27,12 +27,11 @@ LOOKS = re.compile(
 )
 # A read-only command is retried for this many seconds, until its output matches the manual.
 CATCH_UP_S = 45
-# Retries stop after this shorter time if a match is unlikely: after an earlier example has failed, or while --write is
-# updating outdated output in the manual.
+# This shorter retry timeout, in seconds, applies when a command's output will probably never match the manual. That is
+# the case after an earlier example has failed, and while --write is updating the manual.
 CATCH_UP_WRITING_S = 12
-# These (pattern, placeholder) pairs mask the output that differs from run to run: ids, times, ephemeral ports, fencing
-# tokens, and a small program's peak memory. They also mask whether a job has already exited when `shoal cancel`
-# responds.
+# Before a command's output is compared with the manual, these (regex, placeholder) pairs mask what differs from run to
+# run. Examples are ids, times, ephemeral ports, and whether a job has already exited when `shoal cancel` responds.
 VARYING = (
     (r"\b(?=[a-f]*\d|[a-f]{8})[0-9a-f]{8,32}\b", "ID"),
     (r"(?<=known, data ).*", "AGE"),
@@ -94,10 +93,10 @@ def steps_of_block(block, output):
 def steps(text, *, big=False, left_to=None):
     """Yields the shell commands to run for the examples in a manual page's Markdown `text`, with their expected output.
 
-    A page can tag a code block with an HTML comment before it. The tags select the blocks:
+    A page can tag a code block with an HTML comment before it. By default, blocks with these two tags are skipped:
 
-    - Blocks tagged "big" run only with `big`, which skips the ordinary blocks.
-    - Blocks tagged "tested in FILE" run only if `left_to` is that FILE, which skips all other blocks.
+    - "big" marks a heavy example. Pass `big=True` to run these blocks instead of the ordinary ones.
+    - "tested in FILE" marks an example that another test runs. That test passes its FILE as `left_to`.
     """
     blocks = pages.blocks(text)
     for block, next_block in zip(blocks, [*blocks[1:], None], strict=False):
@@ -200,8 +199,8 @@ def _retry_if_read_only(shell, step, printed, timeout):
     """
     deadline = time.monotonic() + timeout
     pause = 0.2
-    # Keep retrying while the output is empty, even if the manual shows no output either. These commands all print
-    # something eventually, so the manual's output has just not been filled in yet.
+    # An empty output never counts as a match, because every read-only command prints something eventually. If the
+    # manual shows no output, the page has just not been filled in yet.
     while LOOKS.match(step.command) and not (printed and matches(step, printed)) and time.monotonic() < deadline:
         time.sleep(pause)
         pause = min(2 * pause, 2)

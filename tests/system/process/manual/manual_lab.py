@@ -22,7 +22,7 @@ import time
 import types
 from pathlib import Path
 
-# This prefix runs a command in new namespaces. A shell stays there as process 1, to reap the daemons that exit.
+# This command prefix runs a command in new namespaces. A shell stays there as process 1, to reap the daemons that exit.
 UNSHARE = (
     *("unshare", "--user", "--map-root-user", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc"),
     *("--kill-child", "sh", "-c", '"$@"; exit', "sh"),
@@ -51,9 +51,11 @@ PROGRAMS = {
     "sudo": 'PATH=$PATH:/usr/sbin exec "$@"',
     "systemctl": '[ "$*" = "restart shoal" ] && exec restart desk',
     **dict.fromkeys(("docker", "jupyter"), "true"),
-    # The scripts from here on prepare situations for the manual's examples, such as a command run by a second user,
-    # bob. Pages call them from HTML comments, which readers do not see.
+    # The script `bob` runs shoal as a second user. The manual uses it in hidden setup steps, such as
+    # `bob submit --gpus 2 ...` before an example that needs busy GPUs.
     "bob": f'exec env SHOAL_API_SOCKET={LAB}/big-memory/api.sock XDG_STATE_HOME={LAB}/bob shoal "$@"',
+    # The scripts `crash NODE` and `restart NODE` kill or restart a node's agent, for examples that show a failure or a
+    # changed configuration.
     "crash": f'kill -KILL "$(cat {LAB}/$1/pid)"',
     "restart": f"""
         pid=$(cat {LAB}/$1/pid)
@@ -70,8 +72,8 @@ PROGRAMS = {
         PYTHONPATH="{TREE}/tests/system" exec python -c \\
             'import pathlib, sys, tiny_model; tiny_model.write(pathlib.Path(sys.argv[1]))' "$(basename "$1")"
     """,
-    # This script puts a tiny model into llama.cpp's download cache, where `-hf OWNER/NAME:QUANT` finds it. shoal does
-    # not read that cache.
+    # This script imitates an earlier download by llama.cpp, by putting a tiny model into its cache. The option
+    # `-hf OWNER/NAME:QUANT` then works offline. shoal itself does not read that cache.
     "cached-model": f"""
         folder=$LLAMA_CACHE/models--$(echo "${{1%:*}}" | sed 's,/,--,')
         tiny-model "$folder/snapshots/{"a" * 40}/model-${{1#*:}}.gguf"

@@ -1,4 +1,7 @@
-"""A fake vLLM worker, whose forward pass sleeps and returns a fixed token. It loads no weights, and has no KV cache."""
+"""Stands in for vLLM's GPU worker, so that the proxy can be tested with a real vLLM server without a GPU.
+
+The forward pass sleeps and returns a fixed token. The worker loads no weights, and has no KV cache.
+"""
 
 import os
 import time
