@@ -195,7 +195,7 @@ class Subscription:
         # unique sequence number (`revision`) as the key.
         queue_key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
         replaced_event = self._queue.pop(queue_key, None)
-        # Carry over the replaced event's list of changed labels or workers, so that no change goes unreported.
+        # Carry over the replaced event's list of changed labels or runtimes, so that no change goes unreported.
         if replaced_event is not None and replaced_event.keys:
             event = attrs.evolve(event, keys=tuple(sorted({*replaced_event.keys, *event.keys})))
         if len(self._queue) >= self._limit:

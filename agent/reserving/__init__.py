@@ -10,7 +10,7 @@ Terms used in this package:
   *group*, and each of them is a *copy*.
 - A *part* (`CopiesOnNode`) is one node, with the number of copies that the node is asked for.
 - A *layout* is a distribution of a request's copies over nodes.
-- Requests are *identical* if the same user asks for the same resources, as in a parameter sweep.
+- Requests are *identical* if one user asks for the same resources with the same options, as in a parameter sweep.
 - A *wait group* is a set of identical waiting requests.
 - A *ticket* is the entry of a wait group in one node's wait queue.
 - The *view* is what this agent knows about all nodes. The view comes by gossip, so it may be stale.

@@ -108,7 +108,7 @@ class ClaimCoordinator:
         self._pending_searches = PendingSearches(self.node_client)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
-        """For each kind of request (same user, same resources), the object that keeps their searches in FIFO order."""
+        """For each set of identical requests of one user, the object that keeps their searches in FIFO order."""
         self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 

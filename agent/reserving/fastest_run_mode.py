@@ -34,7 +34,8 @@ async def restrict_to_fastest_run_mode(
     the fastest of these modes for which the cluster has room. Without a minimum, one refusal from a GPU node could make
     the search settle for a slower mode.
 
-    If the request may queue (`waits`), busy nodes count as having room. A request without a model is returned as is.
+    If the request may queue (`waits`), busy nodes count as having room. A request is returned as is if it has no model,
+    if only CPUs have room, or if it is for a single claim and may not queue.
     """
     task = request.task.as_read()
     has_model = task.model is not None or (task.reading is not None and task.reading.possible_model is not None)

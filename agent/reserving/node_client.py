@@ -78,8 +78,8 @@ _Result = TypeVar("_Result")
 class NodeSuspected(TryAgain):
     """Raised to fail over early: a node has not answered a claim request, and gossip suspects that the node is down.
 
-    The request to that node is withdrawn in the background, and other nodes are tried. If they all refuse, the
-    suspected node is asked again, because it may only have paused.
+    The request to that node is withdrawn in the background, and other nodes are tried. If none of them grants the
+    request, the suspected node is asked again, because it may only have paused.
 
     These requests never fail over early, and wait for the full timeout:
 

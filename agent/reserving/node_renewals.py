@@ -40,6 +40,7 @@ _FIRST_RENEWAL_DELAY_SECONDS = 0.5
 # of this time, which limits the rate of retries to a node that is down.
 _MIN_FAILED_CALL_SECONDS = 0.1
 # Queueing delay in seconds of a lease renewal, above which the node that receives the renewals counts as overloaded.
+# This applies only to a node that does answer.
 _NODE_BEHIND_SECONDS = 0.5
 # Event loop lag in seconds, measured on the timer for lease renewals, above which this agent counts as overloaded.
 _AGENT_BEHIND_SECONDS = 0.5

@@ -65,8 +65,8 @@ class ReserveRequest:
     ticket: str = ""
     """The id of the request's entry in the nodes' wait queues, or "" if the request is not queued.
 
-    A node holds free capacity for the entry at the front of its queue. The request sends this id to claim that
-    capacity. Identical requests share one entry.
+    A node holds free capacity for an entry whose turn has come. The request sends this id to claim that capacity.
+    Identical requests share one entry.
     """
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
     """Updates to the request's wait queue entries, by node id. Each update is piggybacked on the claim call."""

@@ -49,8 +49,8 @@ class StartEstimate(NamedTuple):
         }
         evicting_status = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
         if not (layout and estimates_by_node):
-            # No node has predicted a usable start time. Predictions do not cover evictions, so a node may still be
-            # about to evict a worker for this request. If so, report the eviction without a time.
+            # No start time is known yet. Predictions do not cover evictions, so a node may still be about to evict a
+            # worker for this request. If so, report the eviction without a time.
             if evicting_status is None:
                 return None
             return cls(evicting_status.ahead, math.inf, eviction=evicting_status.reason)

@@ -32,7 +32,7 @@ class QueuedClaimRequest:
 
 
 class WaiterList:
-    """A FIFO list of one user's waiting requests for the same resources. They share one entry in each node's queue.
+    """A FIFO list of one user's identical waiting requests. They share one entry in each node's wait queue.
 
     A job array requests its next task only after the previous task was granted. In between, a placeholder request keeps
     the array's place in the nodes' wait queues.
