@@ -35,17 +35,17 @@ def test_preferences_in_any_collection_are_hashed_as_a_list(collect):
     assert digest(None, {"prefer": collect(prefer)}) == digest(None, {"prefer": prefer})
 
 
-def test_requirement_string_is_hashed_unchanged_even_if_a_preference_object_prints_the_same():
+def test_requirement_string_is_not_rewritten_along_with_an_identical_preference_object():
     prefer = {"prefer": [{"requirement": parse_requirement("price<2")}]}
     assert digest("price<2", prefer) == digest("price<2", {"prefer": [{"requirement": "price<=1"}]})
 
 
-def test_preference_string_is_hashed_unchanged_even_if_a_preference_object_prints_the_same():
+def test_preference_string_is_not_rewritten_along_with_an_identical_preference_object():
     def prefer(first):
         return {"prefer": [{"requirement": first}, {"requirement": "price<2"}]}
 
     assert digest(None, prefer(parse_requirement("price<2"))) == digest(None, prefer("price<=1"))
 
 
-def test_a_requirement_in_a_programs_own_text_type_is_hashed_as_its_text():
+def test_requirement_given_as_a_userstring_hashes_like_a_plain_string():
     assert digest(UserString("price<2"), None) == digest("price<2", None)

@@ -35,7 +35,7 @@ def typed(line):
     return build_job_options(parse_job_command_line(submit.parser("submit"), shlex.split(line)))
 
 
-def test_python_reads_a_slurm_script_and_a_tilde_as_the_command_line_does(tmp_path, monkeypatch):
+def test_python_api_applies_sbatch_directives_and_expands_a_tilde(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ann")
     (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH -G 2 --mem-per-cpu=1G\nrm -r scratch/$SLURM_JOB_ID\n")
     batch = build_submission(
@@ -57,14 +57,14 @@ def test_llama_server_command_yields_a_request_with_the_engine_task_and_a_long_t
     "wrong",
     [{"port": 0}, {"port": "80"}, {"health_time": 0}, {"drain_time": -1}, {"labels": {"a": []}}, {"labels": "a"}],
 )
-def test_a_wrong_option_of_a_worker_is_refused_by_its_name(wrong):
+def test_invalid_worker_option_is_rejected_with_the_option_name(wrong):
     with pytest.raises(BadArgument, match=f"argument {next(iter(wrong))}"):
         build_submission(Cluster(), parse_job_options(["true"], publish="web", **wrong))
     with pytest.raises(BadArgument, match="only for a worker"):
         build_submission(Cluster(), parse_job_options(["true"], **wrong))
 
 
-def test_node_choice_requirement_matches_names_by_name_and_id_prefixes_by_id():
+def test_node_names_and_id_prefixes_are_converted_to_a_requirement():
     assert (
         node_choice_requirement(Cluster(), ["a", "bbbb", "down"], [])
         == 'node.name="a" or node.id="bbbb02" or node.name="down"'
@@ -77,7 +77,7 @@ def test_node_choice_requirement_matches_names_by_name_and_id_prefixes_by_id():
         node_choice_requirement(Cluster(), [], ["cafe"])
 
 
-def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python():
+def test_command_digest_is_unchanged_since_release_0_5():
     line = typed("--cpus 2 --gpus 1 --resource x=1 --health up --port 80 --require r --avoid c,d --grace 5s -- run a")
     amounts = {"cpus": 2, "gpus": 1, "resources": {"x": 1}}
     python = parse_job_options(

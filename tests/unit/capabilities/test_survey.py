@@ -35,7 +35,7 @@ def test_every_label_has_a_source():
     assert set(found.vitals) <= set(found.sources)
 
 
-def test_import_brings_neither_psutil_nor_pynvml():
+def test_importing_capabilities_loads_neither_psutil_nor_pynvml():
     code = "import sys, shoal.capabilities; print(sorted({'psutil', 'pynvml'} & set(sys.modules)))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[]"
 
@@ -49,7 +49,7 @@ def test_linux_is_read_without_psutil():
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "False"
 
 
-def test_a_probe_that_raises_is_a_warning(pretend, monkeypatch):
+def test_exception_in_a_probe_is_reported_as_a_warning(pretend, monkeypatch):
     def broken(probe):
         raise RuntimeError("bad day")
 
@@ -186,7 +186,7 @@ def test_a_sensor_that_hangs_does_not_hold_up_a_sample(pretend):
     assert sampler.sample()["thermal_max_celsius"] == 43
 
 
-def test_basics_of_other_systems_come_from_psutil():
+def test_psutil_fallback_reports_memory_and_power_source():
     from shoal.capabilities.probes.access.other_systems import read_basic_facts
 
     found = read_basic_facts()

@@ -38,14 +38,14 @@ def as_root(monkeypatch):
     monkeypatch.setattr(admin_cancel, "belongs_to_current_user", lambda row: row["user"] == "root")
 
 
-def test_only_the_task_with_the_shown_id_is_cancelled():
+def test_cancel_by_task_id_and_node_spares_tasks_with_similar_ids():
     others = [row("ann", "1_1"), row("ann", "1_2", "beta"), row("ann", "11_2"), row("bob", "no id"), row("bob", "")]
     agent = Agent([*others, row("ann", "1_2")])
     assert cancel(agent, "1_2@alpha") == {"id": "1_2@alpha", "was": "job", "user": "ann", "tasks": 1, "is_ending": True}
     assert agent.cancelled == ["ann 1_2 alpha"]
 
 
-def test_array_cancel_removes_waiting_tasks_first_and_catches_a_task_that_starts_meanwhile(monkeypatch):
+def test_cancelling_a_job_array_also_cancels_a_task_that_starts_during_the_cancel(monkeypatch):
     clock = iter(range(99))
     monkeypatch.setattr(admin_cancel, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
     agent = Agent([row("ann", "1_1")], [row("ann", "1_3", count=3)], later=[row("ann", "1_2"), row("bob", "1")])

@@ -19,7 +19,7 @@ def run(queue, node="a", code=0):
 
 
 @pytest.mark.parametrize("gpus", [(1, 1, 1, 1), (1, 2, 3, 4), (1, 1, 2, 2), (1, 2, 1, 2)])
-def test_jobs_that_have_not_started_go_first_and_then_arrays_take_turns(queue, gpus):
+def test_new_jobs_run_before_further_tasks_of_a_job_array_that_has_started(queue, gpus):
     queue.submit(9, gpus=gpus[0])
     order = [run(queue), run(queue)]
     queue.now += 60
@@ -39,7 +39,7 @@ def test_new_job_that_overtakes_an_array_inherits_the_waiting_time_of_the_array(
     assert sorted(each.args["waited_s"] for each in queue.line().values())[:-1] in ([], [0])
 
 
-def test_retried_task_avoids_nodes_where_it_failed_while_other_tasks_may_use_them(queue):
+def test_retried_task_avoids_the_nodes_where_it_failed(queue):
     queue.submit(3, retries=3)
     run(queue, "a", 1)
     assert queue.avoided() == {"1_0": ["a"], "1_1": []}
@@ -58,7 +58,7 @@ def test_node_avoided_by_a_retried_job_stays_available_to_other_jobs(queue):
 
 
 @pytest.mark.parametrize("are_others_down", [False, True])
-def test_a_retry_goes_anywhere_if_no_other_node_fits(queue, are_others_down):
+def test_retried_task_may_reuse_the_node_where_it_failed_if_no_other_node_fits(queue, are_others_down):
     queue.submit(retries=1)
     run(queue, "a", 1)
     if are_others_down:
@@ -132,7 +132,7 @@ def without_directory(queue, seconds):
         queue.wait(1)
 
 
-def test_started_array_tolerates_each_outage_of_its_directory_for_two_minutes(queue):
+def test_job_array_survives_two_minutes_without_its_working_directory(queue):
     queue.submit(4)
     for _ in range(2):
         run(queue)
@@ -143,7 +143,7 @@ def test_started_array_tolerates_each_outage_of_its_directory_for_two_minutes(qu
     assert queue.states() == ["done", "done", "failed", "failed"]
 
 
-def test_long_directory_outage_fails_each_waiting_job_only_after_that_job_was_tried(queue):
+def test_each_queued_job_is_attempted_before_it_fails_for_a_missing_directory(queue):
     for _ in range(3):
         queue.submit()
     queue.now += 600
@@ -164,7 +164,7 @@ def test_missing_directory_of_one_job_does_not_fail_the_next_job(queue):
     assert (queue.states(), queue.avoided()) == (["cancelled", "waiting"], {"2": []})
 
 
-def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
+def test_job_that_repeatedly_fails_to_launch_lets_the_next_job_run_first(queue):
     queue.submit()
     queue.submit()
     for _ in range(5):
@@ -185,7 +185,7 @@ def test_task_too_large_to_send_fails_without_affecting_other_tasks(queue, spec)
     assert "cannot be sent to a node" in queue.tasks("reason")[0][0]
 
 
-def test_a_job_whose_definition_is_damaged_fails_alone(queue, spec):
+def test_corrupt_job_definition_fails_that_job_but_not_the_next_job(queue, spec):
     queue.store.add_job(BatchJob(spec=spec), [0], "token", queue.now)
     queue.store._database.execute("UPDATE definitions SET batch = x'80'")
     queue.submit()

@@ -25,7 +25,7 @@ def store(tmp_path, database):
 
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
-def test_job_that_requires_a_known_release_can_be_changed_retried_and_expired(database, store, spec, release):
+def test_job_that_requires_an_older_release_can_still_be_modified_and_retried(database, store, spec, release):
     store.add_job(BatchJob(spec=spec), [0], "token", 0.0)
     mark_required_release(database, 1, release)
     store.set_time_limit(1, 60.0)
@@ -51,6 +51,6 @@ def test_job_that_requires_a_later_release_can_be_cancelled_but_not_started_or_c
 
 
 @pytest.mark.parametrize("terms", [{"port": 80}, {"health_time_s": 9.0}, {"drain_time_s": 0.0}, {"labels": {"a": 1}}])
-def test_minimum_queue_release_of_a_job_follows_its_newest_option(spec, terms):
+def test_job_requires_the_release_that_introduced_its_newest_option(spec, terms):
     jobs = (JobTerms(), JobTerms(publish="chat"), JobTerms(publish="chat", **terms))
     assert [BatchJob(spec=spec.replace(terms=each)).min_queue_release for each in jobs] == ["", "0.4.0", "0.5.0"]

@@ -44,7 +44,7 @@ def test_job_is_lost_if_its_keeper_pid_was_recorded_in_an_earlier_boot(tmp_path)
     assert read_copy_status(str(tmp_path), "a").ended.cause == LOST
 
 
-def test_status_write_fails_while_the_folder_is_missing_but_is_skipped_after_file_removal(tmp_path):
+def test_status_write_does_not_recreate_a_deleted_status_file(tmp_path):
     (folder := tmp_path / "home").mkdir()
     file = remounted(folder, "")
     shutil.move(folder, tmp_path / "away")

@@ -27,7 +27,7 @@ def test_running_command_without_a_time_limit_has_no_deadline():
     assert running().next_step_at() == NEVER
 
 
-def test_only_a_detached_keeper_times_out_waiting_for_the_start_message():
+def test_detached_job_process_gives_up_after_a_minute_without_the_start_message():
     assert CommandDeadlines(JobTerms(), 5, is_detached=False).next_step_at() == NEVER
     assert next_steps(CommandDeadlines(JobTerms(time_s=1), 5, is_detached=True)) == (65, [KeeperStep.FINISH])
 
@@ -50,7 +50,7 @@ def test_time_limit_sends_sigterm_and_repeats_sigkill_after_the_grace_period():
     assert (next_steps(deadlines), deadlines.cause) == ((130.06, [KeeperStep.FINISH]), TIMEOUT)
 
 
-def test_sigterm_is_sent_early_enough_for_the_full_grace_period_before_the_claim_expires():
+def test_job_gets_sigterm_one_grace_period_before_its_claim_expires():
     deadlines = running(time_s=100, grace_s=30)
     deadlines.claim_ends_at = 128
     assert [next_steps(deadlines), next_steps(deadlines)] == [
@@ -67,7 +67,7 @@ def test_extending_the_time_limit_postpones_sigterm():
     assert next_steps(deadlines) == (200, [KeeperStep.TERMINATE])
 
 
-def test_lost_claim_shortens_the_grace_period_without_changing_the_stop_cause():
+def test_losing_the_claim_shortens_the_grace_period_of_a_cancelled_job():
     deadlines = running(grace_s=30)
     deadlines.begin_stop(10, CANCELLED)
     assert deadlines.take_due_steps(10) == [KeeperStep.TERMINATE]
@@ -76,7 +76,7 @@ def test_lost_claim_shortens_the_grace_period_without_changing_the_stop_cause():
     assert (next_steps(deadlines), deadlines.cause) == ((17, [KeeperStep.KILL]), CANCELLED)
 
 
-def test_leftover_processes_get_sigterm_within_a_second_without_changing_the_exit_cause():
+def test_leftover_processes_get_sigterm_within_a_second_of_the_commands_exit():
     deadlines = running(time_s=10.5)
     deadlines.record_exit(5, 0)
     assert next_steps(deadlines) == (6, [KeeperStep.TERMINATE])
@@ -108,7 +108,7 @@ def test_exit_by_sigint_is_treated_as_a_forwarded_signal():
 
 
 @pytest.mark.parametrize(("shutdown_at", "finish_at", "cause"), [(7.5, 7, LOST), (None, 8, "")])
-def test_after_a_death_by_sigterm_the_keeper_waits_a_second_for_a_shutdown(shutdown_at, finish_at, cause):
+def test_job_killed_by_sigterm_counts_as_lost_if_a_shutdown_follows_within_a_second(shutdown_at, finish_at, cause):
     deadlines = running()
     deadlines.record_exit(7, OF_SIGTERM)
     deadlines.record_all_exited(7)
@@ -118,7 +118,7 @@ def test_after_a_death_by_sigterm_the_keeper_waits_a_second_for_a_shutdown(shutd
     assert (next_steps(deadlines), deadlines.cause) == ((finish_at, [KeeperStep.FINISH]), cause)
 
 
-def test_warning_signal_is_sent_once_before_the_time_limit_and_again_after_an_extension():
+def test_warning_signal_is_sent_again_after_the_time_limit_is_extended():
     deadlines = running(time_s=100, grace_s=0, warning_signal="SIGUSR1", warning_s=30)
     deadlines.claim_ends_at = 100
     assert next_steps(deadlines) == (69.9, [KeeperStep.WARN])
@@ -136,7 +136,7 @@ def test_warning_signal_requires_a_time_limit_and_is_never_sent_at_job_start():
     assert next_steps(running(time_s=60, warning_signal="SIGUSR1", warning_s=90)) == (30, [KeeperStep.WARN])
 
 
-def test_postponed_sigterm_is_rechecked_only_while_processes_are_still_spared():
+def test_postponed_sigterm_is_retried_after_200_ms():
     deadlines = running(time_s=10, grace_s=30)
     assert next_steps(deadlines) == (10, [KeeperStep.TERMINATE])
     deadlines.record_sigterm_postponed(10)
@@ -186,7 +186,7 @@ def serving(**terms):
     return deadlines
 
 
-def test_a_worker_is_withdrawn_at_its_time_limit_and_keeps_its_whole_grace():
+def test_worker_is_deregistered_at_its_time_limit_and_gets_the_full_grace_period():
     deadlines = serving(time_s=100, grace_s=30)
     deadlines.claim_ends_at = 132  # a client of release 0.4 claims no time for a drain
     steps = [next_steps(deadlines) for _ in range(3)]
@@ -211,7 +211,7 @@ def test_sigterm_to_an_unused_worker_is_delayed_by_the_client_round_trip_time(ro
 
 
 @pytest.mark.parametrize(("busy", "terminated"), [((0, 0), 10.25), ((10.24, 50), 50), ((10, 10.1), 12)])
-def test_an_unused_worker_stops_quickly_unless_a_request_arrives(busy, terminated):
+def test_idle_worker_gets_sigterm_quickly_unless_a_request_arrives(busy, terminated):
     deadlines = serving()
     deadlines.record_worker_unused(10)
     assert sigterm_after_a_cancel(deadlines, *busy) == terminated
@@ -229,7 +229,7 @@ def test_an_unused_worker_stops_quickly_unless_a_request_arrives(busy, terminate
         ({"time_s": 40}, (0, NEVER), 42),
     ],
 )
-def test_sigterm_waits_for_requests_within_the_limits_and_the_whole_grace_follows(terms, busy, terminated):
+def test_sigterm_waits_for_in_flight_requests_until_the_drain_timeout(terms, busy, terminated):
     deadlines = serving(**terms)
     deadlines.claim_ends_at = 10 + JobTerms(publish="chat", **terms).stop_timeout_s
     assert sigterm_after_a_cancel(deadlines, *busy) == terminated
@@ -251,14 +251,14 @@ def test_early_claim_expiry_shortens_the_connection_drain(limit, terminated):
         lambda each: each.record_health(may_serve=False),
     ],
 )
-def test_worker_gets_sigterm_without_a_drain_on_claim_loss_shutdown_or_when_not_serving(fact):
+def test_worker_skips_the_connection_drain_when_it_can_no_longer_serve(fact):
     deadlines = serving()
     fact(deadlines)
     deadlines.begin_stop(10, CANCELLED)
     assert next_steps(deadlines) == (10, [KeeperStep.WITHDRAW, KeeperStep.TERMINATE])
 
 
-def test_a_worker_is_withdrawn_when_its_first_process_exits():
+def test_worker_is_deregistered_when_its_main_process_exits():
     deadlines = serving()
     deadlines.record_exit(10, 0)
     assert [next_steps(deadlines), next_steps(deadlines)] == [(10, [KeeperStep.WITHDRAW]), (11, [KeeperStep.TERMINATE])]

@@ -53,7 +53,7 @@ def home(queue, spec, grant):
     home.beta.store.close()
 
 
-def test_dependency_on_another_queues_job_survives_a_restart_and_follows_its_result(home):
+def test_job_still_waits_for_a_dependency_on_another_node_after_a_queue_restart(home):
     home.alpha.submit()
     key = home.alpha.start()
     first = home.submit(after=["1"])

@@ -81,7 +81,7 @@ def test_attempt_on_a_forgotten_node_is_dropped_when_its_job_record_expires(queu
     assert queue.store.load_attempts() == []
 
 
-def test_task_with_a_copy_on_a_forgotten_node_is_retried_only_after_its_other_copies_stop(queue):
+def test_multi_node_task_that_lost_a_node_is_retried_only_after_its_other_replicas_stop(queue):
     queue.submit(retries=1)
     second = queue.prepare("a", "b")
     for key in (second[:-1] + "0", second):
@@ -103,7 +103,7 @@ def test_task_result_is_fetched_from_a_node_that_returned_with_a_new_id(queue):
 
 
 @pytest.mark.parametrize(("seconds", "wanted"), [(5, {"a"}), (60, set())])
-def test_link_lost_just_after_the_last_result_is_reopened_to_delete_the_status_file(queue, seconds, wanted):
+def test_queue_reconnects_to_a_node_that_disconnects_just_after_its_last_result(queue, seconds, wanted):
     queue.submit()
     queue.end(queue.start(), 0)
     queue.wait(seconds)
@@ -113,7 +113,7 @@ def test_link_lost_just_after_the_last_result_is_reopened_to_delete_the_status_f
     assert queue.links.wanted == wanted
 
 
-def test_queue_asks_a_node_with_a_new_id_for_job_files_left_under_its_old_id(queue):
+def test_queue_asks_for_leftover_job_files_after_a_node_changes_its_id(queue):
     queue.submit()
     queue.prepare()
     miss(queue, SILENT.replace(successor_id="new"))
@@ -135,7 +135,7 @@ def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, e
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_events_never_abort_a_started_copy_or_change_a_final_result(seed):
+def test_random_status_reports_never_change_the_result_of_a_finished_attempt(seed):
     chance, started = random.Random(seed), CopyStarted(at=1.0)
     news = [{"started": started}, {"ended": CopyEnded(code=0)}]
     news += [{"started": started, "ended": CopyEnded(code=code, wall_ms=1)} for code in (0, 0, 3)]

@@ -53,7 +53,7 @@ def test_program_or_interpreter_built_for_another_architecture_is_detected(
 
 
 @on_linux
-def test_a_program_that_the_kernel_accepts_is_not_run_by_the_check(capfd):
+def test_architecture_check_does_not_run_the_program_that_it_checks(capfd):
     assert not executables._kernel_refuses_format(shutil.which("uname").encode())
     assert capfd.readouterr().out == ""
 
@@ -74,7 +74,7 @@ def test_only_the_job_with_a_wrong_architecture_program_avoids_the_node(queue):
 
 
 @pytest.mark.parametrize("other", [FOREIGN, exit_report_for_error(Refused("no directory"))])
-def test_program_that_no_node_can_run_is_started_anyway_to_get_an_exit_code(queue, other):
+def test_program_for_the_wrong_architecture_is_launched_anyway_if_no_node_can_run_it(queue, other):
     queue.submit()
     refuse_on(queue, "board")
     queue.hear(queue.prepare("box"), "box", ended=other)
@@ -83,7 +83,7 @@ def test_program_that_no_node_can_run_is_started_anyway_to_get_an_exit_code(queu
     assert not queue.links.last(PrepareCopy).terms.skips_foreign
 
 
-def test_a_job_waits_for_an_untried_node_whose_link_is_down(queue):
+def test_job_waits_for_an_unreachable_node_instead_of_using_a_wrong_architecture_node(queue):
     queue.links.down["box"] = "no login"
     queue.submit()
     refuse_on(queue, "board")
@@ -92,7 +92,7 @@ def test_a_job_waits_for_an_untried_node_whose_link_is_down(queue):
     assert queue.avoided() == {"1": ["board", "box"]}
 
 
-def test_array_keeps_avoiding_a_wrong_architecture_node_while_its_working_node_is_unavailable(queue):
+def test_job_array_keeps_avoiding_a_wrong_architecture_node_when_no_other_node_is_available(queue):
     queue.submit(tasks=2)
     queue.end(queue.start("a"), 0)
     refuse_on(queue, "board")

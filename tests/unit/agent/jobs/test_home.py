@@ -166,7 +166,7 @@ def test_queues_that_share_a_home_never_take_the_same_id(tmp_path):
         assert sorted(number for each in pool.map(hundred, "abcd") for number in each) == list(range(1, 401))
 
 
-def test_a_new_id_is_above_those_of_a_running_queue_of_an_earlier_release(tmp_path, spec):
+def test_new_job_id_is_higher_than_the_ids_used_by_a_queue_of_an_older_release(tmp_path, spec):
     (tmp_path / "old").mkdir()
     numbers = JobIdAllocator(str(tmp_path / "new"))
     with contextlib.closing(JobStore(str(tmp_path / "old"))) as old:
@@ -185,7 +185,7 @@ def test_old_job_id_files_are_deleted_but_their_numbers_are_never_reused(tmp_pat
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-def test_the_store_of_another_node_is_read_without_a_change(queue, is_running):
+def test_reading_another_nodes_job_database_does_not_modify_its_files(queue, is_running):
     queue.submit(3)
     queue.end(queue.start(), 0)
     queue.start()

@@ -81,7 +81,7 @@ def test_job_starts_on_the_next_node_if_the_first_node_cannot_run_it(run, fault)
     assert (cluster.started, cluster.told) == (["b"], [fault.error_message])
 
 
-def test_waiting_job_retries_its_only_node_with_backoff_and_keeps_its_waiting_time(run):
+def test_job_retries_a_failed_login_to_its_only_node_with_exponential_backoff(run):
     cluster = run(3600, a=[NO_LOGIN] * 3)
     assert (cluster.started, cluster.told, cluster.now) == (["a"], ["no login"], 2 + 4 + 8)
     assert cluster.requests[-1]["waited_s"] == 14
@@ -104,6 +104,6 @@ def test_gang_job_starts_no_copy_until_all_its_nodes_can_start(run):
 
 
 @pytest.mark.parametrize("wait", [0, 3600])
-def test_program_that_no_node_can_run_is_started_without_waiting_to_get_an_exit_code(run, wait):
+def test_program_for_the_wrong_architecture_is_launched_at_once_if_no_node_can_run_it(run, wait):
     cluster = run(wait, a=[NO_DIRECTORY] * 9, b=[FOREIGN] * 9)
     assert (cluster.started, cluster.now) == (["b"], 0)

@@ -45,7 +45,7 @@ def test_node_name_is_used_as_the_ssh_host_only_if_it_is_a_plain_host_name(name,
     assert ssh.candidate_hosts({"name": name, "addr": address}) == expected
 
 
-def test_a_claim_sets_only_the_variables_of_devices():
+def test_job_takes_only_gpu_variables_from_the_environment_in_its_claim():
     claim = {"name": "n", "claim_id": "c", "node_id": "1", "fence": 1, "launch": {"socket": "s"}}
     claim["env"] = {"CUDA_VISIBLE_DEVICES": "", "LD_PRELOAD": "/x", "OMP_NUM_THREADS": "8"}
     spec = JobSpec(arguments=[b"x"], directory=b"/", variables={b"OMP_NUM_THREADS": b"1"}, request={})
@@ -81,7 +81,7 @@ def launched(python, path="/usr/bin:/bin"):
     return done.stdout.decode()
 
 
-def test_the_agents_interpreter_comes_before_the_path(tmp_path):
+def test_remote_launch_prefers_the_agents_python_to_the_shoal_program_on_path(tmp_path):
     python, path = program(tmp_path / "a 'b' $(c)" / "python"), f"{tmp_path}/bin:/usr/bin:/bin"
     program(tmp_path / "bin" / "shoal")
     assert launched(python, path) == "python -P -m shoal.agent.cli exec --relay\n"
@@ -90,7 +90,7 @@ def test_the_agents_interpreter_comes_before_the_path(tmp_path):
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: a directory of another user")
-def test_an_interpreter_of_another_user_is_used_only_if_the_caller_runs_it_too(tmp_path, monkeypatch):
+def test_remote_launch_avoids_a_python_owned_by_another_user_unless_the_caller_uses_it(tmp_path, monkeypatch):
     python, path = program(tmp_path / "theirs" / "python"), f"{tmp_path}/bin:/usr/bin:/bin"
     program(tmp_path / "bin" / "shoal")
     os.chown(tmp_path / "theirs", 12345, 12345)
@@ -99,7 +99,7 @@ def test_an_interpreter_of_another_user_is_used_only_if_the_caller_runs_it_too(t
     assert launched(python, path).startswith("python ")
 
 
-def test_shoal_ssh_is_a_path_or_a_command_line(tmp_path, monkeypatch):
+def test_shoal_ssh_variable_accepts_a_program_path_or_a_command_line(tmp_path, monkeypatch):
     path = program(tmp_path / "my ssh")
     for given, words in ((path, [path]), ("sh -c 'a b'", ["sh", "-c", "a b"])):
         monkeypatch.setenv("SHOAL_SSH", given)

@@ -12,7 +12,7 @@ from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted
 
 
 @pytest.mark.parametrize("owner", ["nobody", "a living runner", "another machine"])
-def test_files_left_under_an_old_node_id_are_deleted_unless_still_owned(queue, tmp_path, monkeypatch, owner):
+def test_job_files_under_an_old_node_id_are_deleted_only_if_nobody_owns_them(queue, tmp_path, monkeypatch, owner):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(runner.processes, "become_subreaper", lambda: None)
     monkeypatch.setattr(runner.events, "send_message", lambda _, news: queue.dispatcher.handle_copy_status("new", news))

@@ -21,7 +21,7 @@ from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
 from shoal.agent.jobs.queue.remote_process import RemoteProcess
 
 
-def test_admin_cancel_of_an_unreachable_own_job_does_not_fall_back_to_another_users_job(queue, monkeypatch):
+def test_admin_cancel_fails_instead_of_hitting_another_users_job_when_ssh_fails(queue, monkeypatch):
     def refuse(_self):
         raise Unreachable("ssh ended with 255")
 
@@ -81,7 +81,7 @@ def test_queues_of_a_node_name_are_listed_with_the_current_node_id_first(tmp_pat
     assert [queue.store.directory_name for queue in queues.all_queues_of_node("alpha")] == ["new-id", "old-id"]
 
 
-def test_job_id_lookup_from_inside_a_job_whose_claim_ended_raises_a_usage_error(queue, monkeypatch):
+def test_job_id_lookup_raises_a_usage_error_inside_a_job_whose_claim_has_ended(queue, monkeypatch):
     queue.submit()
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
     monkeypatch.setattr(state_dirs, "node_directory", lambda _: queue.directory)
@@ -117,7 +117,7 @@ def test_job_id_suffix_is_the_node_id_if_two_nodes_share_a_name(tmp_path):
     assert queues.node_suffix_for_job_id(queue, 1) == "@01234567"
 
 
-def test_after_a_queue_takeover_tasks_and_ssh_use_the_new_hosts_login_variables(queue, spec, monkeypatch):
+def test_queue_that_moved_to_another_host_uses_the_tmpdir_of_the_new_host(queue, spec, monkeypatch):
     old = {b"TMPDIR": b"/old", b"DISPLAY": b":0", b"SSH_AUTH_SOCK": b"/old/keys", b"SEED": b"1"}
     queue.store.add_job(BatchJob(spec=spec.replace(variables=old)), [0], "token", queue.now)
     login = {b"TMPDIR": b"/new", b"SEED": b"2", b"OF_THE_SHELL": b"x"}
@@ -132,7 +132,7 @@ def test_after_a_queue_takeover_tasks_and_ssh_use_the_new_hosts_login_variables(
     assert (for_ssh[b"TMPDIR"], for_ssh[b"SEED"]) == (b"/new", b"1")
 
 
-def test_a_listing_after_a_failed_request_reads_the_store_afresh(queue, monkeypatch):
+def test_listing_rereads_the_job_database_when_the_remote_queue_is_unreachable(queue, monkeypatch):
     def refuse(_self):
         raise Unreachable("ssh ended with 255")
 
@@ -147,7 +147,7 @@ def test_a_listing_after_a_failed_request_reads_the_store_afresh(queue, monkeypa
     assert other.snapshot is not stale
 
 
-def test_the_oldest_store_is_dropped_when_too_many_are_open(queue, monkeypatch):
+def test_oldest_job_database_is_closed_when_too_many_are_open(queue, monkeypatch):
     monkeypatch.setattr(home_queue, "_MAX_OPEN_STORES", 1)
     monkeypatch.setattr(home_queue, "_queues_with_open_store", [])
     queue.submit()

@@ -7,7 +7,7 @@ from shoal.agent.jobs.lifecycle import publication
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_first_worker_registration_is_kept_until_the_agent_confirms_a_later_registration(monkeypatch, is_answered):
+def test_worker_keeps_its_old_registration_until_the_agent_confirms_the_new_registration(monkeypatch, is_answered):
     monkeypatch.setattr(publication, "start_daemon_thread", lambda work: work())
     made = []
     listing = publication.WorkerPublications(Mock(keep_renewing=made.append), {"labels": {}}, lambda: None)

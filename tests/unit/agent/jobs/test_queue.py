@@ -16,7 +16,7 @@ FIRST = JobId(job=1)
 DAY = 86400
 
 
-def test_identical_jobs_share_one_claim_request_with_the_next_task_id_and_task_count(queue):
+def test_jobs_with_identical_requirements_share_one_claim_request(queue):
     queue.submit(3)
     queue.submit(2, max_running=1)
     assert [(each.args["job"], each.args["tasks"]) for each in queue.waiters if not each.is_closed] == [("1_0", 4)]
@@ -78,7 +78,7 @@ def test_link_loss_before_the_start_keeps_the_attempt_count_and_queue_position(q
 
 
 @pytest.mark.parametrize(("has_begun", "expected"), [(True, ("done", 1)), (False, ("waiting", 0))])
-def test_after_a_queue_crash_a_task_is_unknown_until_its_node_reports_whether_it_started(queue, has_begun, expected):
+def test_task_state_is_unknown_after_a_queue_crash_until_its_node_reports(queue, has_begun, expected):
     queue.submit(retries=5)
     queue.hear(key := queue.prepare(), ready=CopyReady())
     queue.restart()
@@ -112,7 +112,7 @@ def test_late_exit_of_a_cancelled_attempt_does_not_affect_the_next_attempt(queue
     assert queue.tasks("state", "node", "attempt") == [("running", "b", 2)]
 
 
-def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
+def test_job_fails_when_its_working_directory_is_missing_on_every_suitable_node(queue):
     queue.submit(2)
     queue.dispatcher.handle_refusal(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason="the nodes are away"))
     assert queue.tasks("state", "reason") == [("waiting", "the nodes are away")] * 2
@@ -125,7 +125,7 @@ def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_recorded_peak_memory_is_ignored_after_blocking_an_array_for_minutes(queue, is_refused):
+def test_job_array_ignores_its_recorded_peak_memory_when_that_peak_blocks_placement(queue, is_refused):
     queue.submit(3, name="sweep")
     queue.end(queue.start(), 137)
     queue.now += 60
@@ -140,7 +140,7 @@ def test_recorded_peak_memory_is_ignored_after_blocking_an_array_for_minutes(que
     assert [each.args.get("policy") for each in queue.waiters[-2:]] == [{"without": ["empirical_peak"]}] * 2
 
 
-def test_failed_job_cancels_its_dependency_chain_but_releases_an_after_any_job(queue):
+def test_failed_job_cancels_its_dependent_jobs_except_those_using_after_any(queue):
     queue.submit()
     for how in ({"after": ["1"]}, {"after": ["2"]}, {"after_any": ["3"]}):
         queue.submit(**how)
@@ -151,7 +151,7 @@ def test_failed_job_cancels_its_dependency_chain_but_releases_an_after_any_job(q
     assert [queue.store.retry_tasks(JobId(job=job)) for job in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_result_that_cannot_be_written_is_acknowledged_only_after_it_is_stored(queue):
+def test_queue_acknowledges_a_task_result_only_after_storing_it(queue):
     queue.submit()
     key = queue.start()
     queue.store._database.execute("PRAGMA query_only = ON")
@@ -164,7 +164,7 @@ def test_result_that_cannot_be_written_is_acknowledged_only_after_it_is_stored(q
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
 
-def test_start_aborted_while_the_store_is_unwritable_is_not_sent_after_recovery(queue):
+def test_launch_aborted_during_a_database_outage_is_not_resumed_afterwards(queue):
     queue.submit()
     key = queue.prepare()
     queue.store._database.execute("PRAGMA query_only = ON")
@@ -175,7 +175,7 @@ def test_start_aborted_while_the_store_is_unwritable_is_not_sent_after_recovery(
     assert (queue.states(), any(isinstance(each, StartKeeper) for each in queue.links.sent)) == (["waiting"], False)
 
 
-def test_a_repeated_submit_is_stored_once_and_a_full_queue_refuses(queue, spec):
+def test_job_queue_ignores_a_duplicate_submit_and_enforces_its_size_limit(queue, spec):
     assert [queue.store.add_job(BatchJob(spec=spec), [0], "same", 0) for _ in range(2)] == [1, 1]
     with pytest.raises(Refused, match="limit of 100000"):
         queue.submit(100_000)
@@ -190,7 +190,7 @@ def test_finished_job_is_removed_after_30_days_and_its_id_is_not_reused(queue):
     assert queue.submit() == 2
 
 
-def test_fresh_jobs_are_kept_although_the_clock_was_years_behind_at_their_end(queue):
+def test_recent_job_does_not_expire_early_when_its_end_time_is_years_too_old(queue):
     for submitted, ended in ((9000, 900), (1000, 1), (1, 1)):
         queue.now = submitted * DAY
         queue.submit()
@@ -213,7 +213,7 @@ def test_damaged_store_is_renamed_unchanged_and_the_queue_starts_empty(queue, da
     assert (queue.states(), [each.read_bytes() for each in path.parent.glob("*.damaged-*")]) == ([], [damaged])
 
 
-def test_the_store_of_a_later_release_is_left_alone(queue):
+def test_queue_refuses_a_newer_database_format_without_marking_it_as_damaged(queue):
     queue.store.close()
     with contextlib.closing(sqlite3.connect(f"{queue.directory}/jobs.sqlite")) as database:
         database.execute("PRAGMA user_version = 2")

@@ -85,7 +85,7 @@ def test_invalid_queue_scope_variable_is_rejected_with_the_allowed_value(machine
         ({"makes_scopes": False}, "systemd-run --user does not work"),
     ],
 )
-def test_if_no_scope_is_possible_the_queue_starts_in_place_with_a_warning(machine, situation, reason):
+def test_queue_starts_with_a_warning_when_no_systemd_scope_can_be_created(machine, situation, reason):
     vars(machine).update(situation)
     assert systemd_scope.systemd_scope_command_prefix() == []
     (warning,) = systemd_scope.ineffective_systemd_scope_warnings("node")

@@ -53,7 +53,7 @@ def denied(fresh, clock):
         "Connection closed by 10.0.0.2 port 22",
     ],
 )
-def test_each_kind_of_ssh_refusal_backs_off_to_ten_minutes_between_logins(fresh, clock, reason):
+def test_refused_ssh_login_is_retried_with_backoff_up_to_ten_minutes(fresh, clock, reason):
     assert logins(fresh, clock, reason, 1600) == [0, 5, 45, 345, 945, 1545]
 
 
@@ -69,11 +69,11 @@ def test_ssh_login_to_a_down_node_backs_off_to_at_most_15_seconds(fresh, clock):
     ]
 
 
-def test_user_command_retries_a_refused_ssh_key_at_once_but_repeated_commands_are_throttled(denied, clock):
+def test_user_commands_retry_a_refused_ssh_login_at_most_every_two_minutes(denied, clock):
     assert logins(denied, clock, DENIED, 200, max_backoff_s=0.0) == [400, 520]
 
 
-def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_path):
+def test_new_ssh_agent_socket_ends_the_backoff_after_a_refused_key(denied, tmp_path):
     def logs_in_after(variables):
         denied.adopt_ssh_environment(SshEnvironment(variables=variables, directory=b"/"))
         denied.tick(None)
@@ -136,7 +136,7 @@ def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
 
 
 @pytest.mark.parametrize("outcome", [runner_links.LinkEnded(reason=DENIED), runner_links.RunnerOpened(release="0.4.0")])
-def test_old_runner_gets_the_jobs_it_supports_if_its_upgrade_fails(clock, outcome):
+def test_old_job_runner_keeps_getting_compatible_jobs_when_its_upgrade_fails(clock, outcome):
     node = OldRunner()
     node.gets()
     node.end_login(outcome)
@@ -144,17 +144,17 @@ def test_old_runner_gets_the_jobs_it_supports_if_its_upgrade_fails(clock, outcom
 
 
 @pytest.mark.parametrize("agent", ["0.5.0", "0.6.0"])  # an agent may ask for a runner that is older than itself
-def test_runner_already_older_than_its_agent_at_login_gets_jobs_without_a_new_login(clock, agent):
+def test_queue_does_not_log_in_again_for_a_job_runner_that_was_already_outdated_at_login(clock, agent):
     node = OldRunner(agent_at_login=agent)
     assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
-def test_old_runner_is_not_replaced_needlessly_if_logout_would_kill_its_jobs(clock):
+def test_queue_keeps_an_old_job_runner_if_logging_out_would_kill_its_jobs(clock):
     node = OldRunner(warning="systemd ends your processes at logout")
     assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
-def test_login_to_a_previously_absent_node_is_retried_before_the_error_is_reported(fresh):
+def test_queue_retries_the_login_before_reporting_that_a_node_is_absent(fresh):
     absent = runner_links.LinkEnded(reason="alpha is not in the cluster", is_unknown=True)
     fresh.ensure_link("a", "alpha")
     fresh.handle_session_message(fresh._nodes["a"].opening, absent)

@@ -35,7 +35,7 @@ def answer_within(client, seconds):
     return next(events.read_messages(client.fileno()))
 
 
-def test_request_not_yet_handled_at_a_store_outage_is_refused_and_never_executed(loop, client):
+def test_unread_request_is_refused_when_the_job_database_becomes_unavailable(loop, client):
     unread = loop._inbox.next_event()
     loop._outage = "the store is away"
     assert answer_within(client, 30).error == TryAgain("the store is away").to_wire()
@@ -53,7 +53,7 @@ def test_request_already_in_progress_at_a_store_outage_waits_for_its_result(loop
     assert answer_within(client, 30).result == {"id": 1}
 
 
-def test_an_answer_that_cannot_be_sent_is_explained_to_the_client_and_in_the_log(loop, client, capfd):
+def test_client_gets_an_error_when_the_queues_response_is_too_large(loop, client, capfd):
     loop._handle_event(*loop._inbox.next_event())
     loop._pending_requests[0].reply(QueueAnswer(result={"jobs": bytes(events.REPLY_BYTES)}))
     message = from_wire(answer_within(client, 30).error).message

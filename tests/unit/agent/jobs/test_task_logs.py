@@ -57,7 +57,7 @@ def test_overlapping_log_ranges_return_each_byte_once():
             seen |= set(content[start:end])
 
 
-def test_the_tail_is_the_last_lines_of_the_attempt():
+def test_log_tail_returns_the_last_lines_of_the_requested_byte_range():
     for seed in range(500):
         chance = random.Random(seed)
         content = bytes(chance.choices(b"\nab", k=chance.randrange(90)))

@@ -45,7 +45,7 @@ def test_a_wildcard_bind_advertises_the_address_on_the_route_to_the_seeds(routes
     assert choose_advertised_address(None, (everything, 7931), [("seed.example", 1)])[0] == ("198.51.100.2", 7931)
 
 
-def test_link_local_ipv4_address_is_advertised_last_unless_the_seed_is_link_local(routes):
+def test_link_local_ipv4_address_is_advertised_only_as_a_last_resort_or_for_a_link_local_seed(routes):
     routes |= {"192.0.2.1": "169.254.7.7", "169.254.1.1": "169.254.7.7"}
     assert choose_advertised_address(None, ("0.0.0.0", 7931), [])[0] == ("169.254.7.7", 7931)
     routes["own"] = ["10.0.0.7"]
@@ -67,7 +67,7 @@ def test_without_a_route_the_machines_only_address_is_advertised(routes):
     assert choose_advertised_address(None, ("::", 7931), [])[0] == ("2001:db8::7", 7931)
 
 
-def test_without_a_default_route_the_address_towards_a_known_node_is_advertised(routes):
+def test_node_without_a_default_route_advertises_the_address_that_reaches_a_known_peer(routes):
     routes |= {"own": ["172.17.0.1", "10.0.0.7"], "10.0.0.8": "10.0.0.7", "127.0.0.1": "127.0.0.1"}
     known = [("127.0.0.1", 7932), ("10.0.0.8", 7931)]
     assert choose_advertised_address(None, ("0.0.0.0", 7931), [], known)[0] == ("10.0.0.7", 7931)
@@ -75,7 +75,7 @@ def test_without_a_default_route_the_address_towards_a_known_node_is_advertised(
         choose_advertised_address(None, ("0.0.0.0", 7931), [], known[:1])
 
 
-def test_a_socket_without_ipv6_is_not_announced_with_ipv6(routes):
+def test_node_bound_to_an_ipv4_socket_does_not_advertise_an_ipv6_address(routes):
     routes |= {"2001:db8::1": "2001:db8::7", "own": ["10.0.0.7"]}
     assert choose_advertised_address(None, ("0.0.0.0", 7931), [])[0] == ("10.0.0.7", 7931)
     assert choose_advertised_address(None, ("::", 7931), [])[0] == ("2001:db8::7", 7931)
@@ -111,7 +111,7 @@ def test_with_a_seed_on_loopback_the_loopback_address_is_advertised():
         (("203.0.113.5", 1), OwnAddress("eth0", port=1), True),
     ],
 )
-def test_an_advertised_address_can_change_only_if_a_rule_or_a_route_chose_it(configured, bound, found):
+def test_advertised_address_can_change_only_if_it_was_chosen_automatically(configured, bound, found):
     assert can_own_address_change(configured, bound) is found
 
 

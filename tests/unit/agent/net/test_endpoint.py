@@ -32,9 +32,7 @@ def found(host="10.0.0.7"):
     return GossipEndpoint(None, None, ChosenHost(host), (host, 7931), "")
 
 
-async def test_new_advertised_address_is_passed_to_gossip_but_a_lost_route_is_ignored(
-    nursery, autojump_clock, monkeypatch
-):
+async def test_address_watcher_passes_a_changed_address_to_gossip(nursery, autojump_clock, monkeypatch):
     hosts, driver = ["10.0.0.7"], Driver("0.0.0.0")
 
     def advertised(_configured, _bound, _seeds, _known):
@@ -71,7 +69,7 @@ async def test_a_fixed_address_is_not_watched(autojump_clock):
     assert trio.current_time() == 0
 
 
-async def test_a_link_local_address_is_bound_again_when_its_interface_was_made_anew(
+async def test_gossip_rebinds_a_link_local_address_when_its_interface_is_recreated(
     nursery, autojump_clock, monkeypatch
 ):
     numbers, driver = [3], Driver("fe80::7")
@@ -99,9 +97,7 @@ async def test_a_link_local_address_is_bound_again_when_its_interface_was_made_a
     assert (driver.bound_address, driver.ipv6_scope_id) == (("fe80::7%eth0", 7931), 8)
 
 
-async def test_without_a_default_route_resolved_seeds_and_remembered_peers_are_tried_for_a_route(
-    autojump_clock, monkeypatch
-):
+async def test_node_without_a_default_route_looks_for_a_route_to_seeds_and_known_peers(autojump_clock, monkeypatch):
     tried = []
 
     def opened(_gossip, known):
@@ -139,7 +135,7 @@ async def test_gossip_bind_is_retried_until_an_address_becomes_available(autojum
     assert (driver.bound_address, driver.moves) == (("10.0.0.7", 7931), [("10.0.0.7", 7931)])
 
 
-def test_reload_changes_only_the_bind_address_and_only_while_the_agent_is_unbound():
+def test_reload_changes_the_bind_address_only_while_the_agent_is_unbound():
     wrong, right = (GossipConfig(bind=parse_bind_setting(name)) for name in ("eht0", "eth0"))
     assert AddressWatcher(wrong, Driver(), NoRoute("::")).apply_settings_if_unbound(right) == right
     assert AddressWatcher(wrong, Driver(), found()).apply_settings_if_unbound(right) == wrong

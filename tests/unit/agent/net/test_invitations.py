@@ -72,7 +72,7 @@ async def test_invitation_use_limit_holds_for_simultaneous_joins(inviter, uses, 
     assert await inviter.admitted_at_once(inviter.invitations.create_invitation(KEY, 60, uses), 4) == admitted
 
 
-async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finished_the_handshake(inviter):
+async def test_single_use_invitation_admits_only_one_of_two_racing_clients(inviter):
     voucher = inviter.invitations.create_invitation(KEY, 60, 1)
     async with inviter.greeted() as first, inviter.greeted() as second:
         clients = [tls_client(first), tls_client(second)]
@@ -111,7 +111,7 @@ async def test_waiting_joiners_are_limited_in_total_and_for_each_host(autojump_c
     assert answered[-1] == "10.0.2.1"
 
 
-async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
+async def test_expired_invitation_no_longer_admits_a_client(inviter):
     short, long = (
         inviter.invitations.create_invitation(KEY, 10, None),
         inviter.invitations.create_invitation(KEY, 20, None),
@@ -150,7 +150,7 @@ async def test_oversized_tls_client_hello_closes_the_connection(inviter):
     assert inviter.failures == ["streams: broken"]
 
 
-async def test_a_silent_client_is_cut_off(inviter, monkeypatch):
+async def test_joining_client_that_stops_sending_is_disconnected_after_a_timeout(inviter, monkeypatch):
     monkeypatch.setattr(tcp, "REQUEST_TIMEOUT_SECONDS", 0.2)
     inviter.invitations.create_invitation(KEY, 60, 1)
     async with await trio.open_tcp_stream(*inviter.address) as client:

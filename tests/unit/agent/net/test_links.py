@@ -41,7 +41,7 @@ def test_without_tunnels_and_cables_no_route_is_looked_up(machine, found):
     assert machine.asked == []
 
 
-async def test_the_link_type_of_a_peer_follows_its_route_and_is_cached(machine, found):
+async def test_link_to_a_peer_is_classified_as_vpn_or_thunderbolt_by_its_route(machine, found):
     machine.special = {"100.64.0.1": VPN_LINK, "169.254.7.1": THUNDERBOLT_LINK}
     machine.ways = {"100.64.0.9": "100.64.0.1", "169.254.7.2": "169.254.7.1", "10.0.0.8": "10.0.0.7"}
     changes = []
@@ -58,7 +58,7 @@ async def test_the_link_type_of_a_peer_follows_its_route_and_is_cached(machine, 
     assert changes == [VPN_LINK, ORDINARY_LINK]
 
 
-async def test_a_changed_route_over_the_same_interfaces_is_reported(machine, found):
+async def test_refresh_reports_a_peer_whose_route_moved_to_the_vpn(machine, found):
     machine.special = {"100.64.0.1": VPN_LINK}
     machine.ways = {"10.0.0.8": "10.0.0.7"}
     changes = []
@@ -101,11 +101,11 @@ def test_interfaces_are_classified_as_vpn_or_cable_by_hardware_type_and_driver(t
     }
 
 
-def test_addresses_come_with_their_interface():
+def test_local_addresses_include_the_interface_name():
     assert ("127.0.0.1", "lo") in [(str(own.host), own.interface) for own in interfaces.local_addresses()]
 
 
-def test_the_route_to_this_machine_uses_its_own_address():
+def test_source_address_for_loopback_is_the_loopback_address():
     assert interfaces.source_address_for("127.0.0.1") == "127.0.0.1"
     assert interfaces.source_address_for("seed.example") is None
 

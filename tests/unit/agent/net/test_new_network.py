@@ -19,7 +19,7 @@ LEASE = LocalAddress(host=ip_address("10.0.1.42"), interface="eth0", network=ip_
         *((bind, "10.0.1.42", None) for bind in ("10.0.0.0/8", "eth0", "10.0.1.42", "0.0.0.0", "127.0.0.2")),
     ],
 )
-def test_another_bind_setting_is_offered_only_if_the_current_one_matches_no_address(monkeypatch, bind, source, offered):
+def test_new_bind_setting_is_suggested_when_the_current_setting_matches_no_address(monkeypatch, bind, source, offered):
     for module in (advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", lambda: [LEASE])
     monkeypatch.setattr(advertise, "source_address_for", lambda _: source)

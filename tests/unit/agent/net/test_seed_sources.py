@@ -124,7 +124,7 @@ def test_an_srv_seed_without_dnspython_raises_an_error_that_says_what_to_install
     assert caught.value.hint.endswith("-m pip install dnspython")
 
 
-async def test_a_seed_file_is_read_at_each_lookup_and_only_its_invalid_lines_are_skipped(tmp_path):
+async def test_seed_file_lookup_skips_invalid_lines_and_sees_later_edits(tmp_path):
     file = tmp_path / "seeds"
     file.write_text("\ufeff# ours\n10.0.0.1\n\n10.0.0.256  # a slip\n[2001:db8::1]:7000\n10.0.0.1:7931\nsrv:x\n")
     found, failures = await resolve_seeds([FileSeed(str(file))])

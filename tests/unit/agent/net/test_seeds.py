@@ -65,7 +65,7 @@ async def test_each_failing_seed_is_reported_and_the_others_still_resolve(resolv
     assert "not known" in failures["gone.example:1"]
 
 
-async def test_a_resolver_that_hangs_delays_the_others_only_briefly(resolver, autojump_clock):
+async def test_hanging_dns_lookups_time_out_while_other_seeds_still_resolve(resolver, autojump_clock):
     resolver(good=["10.0.0.9"])
     started = trio.current_time()
     found, failures = await resolve_seeds(

@@ -103,7 +103,7 @@ def test_binding_port_0_retries_until_a_port_is_free_for_udp_and_tcp(monkeypatch
             real(again, ("127.0.0.1", taken))
 
 
-def test_an_address_of_another_machine_is_unusable():
+def test_binding_an_address_of_another_machine_raises_address_unusable():
     with pytest.raises(AddressUnusable, match=r"198\.51\.100\.77:7931 cannot be used: ") as caught:
         bind_udp_and_tcp("198.51.100.77", 7931)
     assert caught.value.exit_code == 78
@@ -137,7 +137,7 @@ def test_a_bind_that_fails_halfway_closes_both_sockets(monkeypatch, step):
         getattr(sock, "sock", sock).close()
 
 
-def test_a_restart_gets_its_port_back_at_once(pairs):
+def test_port_can_be_bound_again_while_an_old_connection_is_in_time_wait(pairs):
     """Connections of the previous run in TIME_WAIT must not block the port."""
     udp, tcp = bind_udp_and_tcp("127.0.0.1", 0)
     address = udp.address
@@ -179,7 +179,7 @@ def test_an_empty_datagram_is_received_and_an_oversized_one_is_truncated(pairs):
     assert [len(data) for data, _ in waiting(two)] == [0, RECEIVE_BYTES]
 
 
-def test_a_closed_port_at_the_receiver_is_not_a_local_error(pairs):
+def test_sending_to_a_closed_udp_port_reports_no_error(pairs):
     one, two = pairs()[0], pairs()[0]
     gone = two.address
     two.sock.close()

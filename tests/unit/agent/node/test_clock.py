@@ -66,7 +66,7 @@ def test_clock_offset_is_zero_without_a_clock_reading_or_vitals():
     assert offset_to_local_clock(heard(None), ClockReading(unix=5, ticks=7), 1e9) == 0.0
 
 
-def test_clock_reading_keeps_its_offsets_until_a_clock_is_stepped():
+def test_comparing_clock_readings_detects_a_wall_clock_step():
     machine = Machine()
     first = ClockReading.from_clocks(machine.clock, 5.0)
     machine.wait(1000.4)

@@ -13,7 +13,7 @@ def named_after(*measurements):
     return named
 
 
-def test_disk_is_full_below_the_reserve_until_free_space_exceeds_it_by_ten_percent():
+def test_full_disk_recovers_only_when_free_space_is_ten_percent_above_the_reserve():
     assert named_after(*({"/a": mb} for mb in (1000, 999, 1099, 1100, 1000))) == ["", "/a", "/a", "", ""]
 
 
@@ -41,7 +41,7 @@ def reasons_after(inodes, *free_inodes, reserve_mb=1000):
     return reasons
 
 
-def test_disk_low_on_inodes_stays_full_until_it_has_twice_the_threshold_free():
+def test_disk_out_of_inodes_recovers_only_at_twice_the_inode_threshold():
     full = "/a has run out of inodes"
     assert reasons_after(10**6, 100, 99, None, 199, 200) == ["", full, full, full, ""]
     assert reasons_after(50, 1, 0, 2) == ["", full, ""]

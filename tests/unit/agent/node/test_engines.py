@@ -43,7 +43,7 @@ def test_engines_payload_round_trips_through_encoding():
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
 
 
-def test_model_that_never_expires_decodes_with_maximum_warmth_in_old_and_new_releases():
+def test_permanently_loaded_model_decodes_as_loaded_in_old_and_new_releases():
     pinned = Engines(models=(ResidentModel(name="phi", engine="ollama", warmth=1.0),))
     data = EnginesPayload(pinned).encode()
     assert EnginesPayload.decode(data).engines == pinned
@@ -91,9 +91,7 @@ def test_malformed_engines_payload_is_rejected(junk):
         EnginesPayload.decode(junk)
 
 
-async def test_engines_are_published_on_change_but_not_before_the_first_engine_is_found(
-    nursery, autojump_clock, monkeypatch
-):
+async def test_inference_engines_are_published_only_when_they_change(nursery, autojump_clock, monkeypatch):
     told, here = [], [found(ollama_running=False, llama_server_running=False)]
     looks = []
 

@@ -51,7 +51,7 @@ def test_only_processes_started_during_a_claim_count_as_holding_the_gpu():
         (False, "host", [], False, False),
     ],
 )
-def test_presence_socket_overrides_gossip_in_deciding_whether_a_local_agent_has_exited(
+def test_local_agents_liveness_is_decided_by_its_socket_before_gossip(
     is_embedded, namespace, beacons, is_living, has_ended
 ):
     neighbour = NeighbourAgent("n", 1, OwnershipPayload(is_embedded=is_embedded, namespace=namespace), is_living)
@@ -59,7 +59,7 @@ def test_presence_socket_overrides_gossip_in_deciding_whether_a_local_agent_has_
     assert neighbour.ended_at == (5.0 if has_ended else None)
 
 
-def test_ownership_payload_round_trips_and_has_no_machine_id_when_truncated():
+def test_truncated_gpu_ownership_payload_decodes_without_a_machine_id():
     told = OwnershipPayload(
         ("a" * 32,), "machine", (GpuOwnershipStatus("key", True, True, 60),), True, "net:[1]", "/a.sock"
     )

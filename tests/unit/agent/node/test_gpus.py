@@ -24,7 +24,7 @@ def device(vendor, number, uuid=None, others=(), **more):
         ("apple", HIDDEN),
     ],
 )
-def test_the_environment_selects_the_devices_and_hides_other_vendors(vendor, variables):
+def test_gpu_variables_expose_the_claimed_gpus_and_hide_gpus_of_other_vendors(vendor, variables):
     assert (
         gpu_visibility_env_vars([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
     )

@@ -30,7 +30,7 @@ async def test_hardware_detection_on_a_real_node_opens_the_gpu_driver_and_runs_p
     assert {"driver", "program"} <= touched
 
 
-async def test_a_simulated_node_only_reads_files(touched, tmp_path):
+async def test_simulated_node_reads_label_files_without_probing_hardware(touched, tmp_path):
     (tmp_path / "rack").write_text("rack=7\n")
     (tmp_path / "rack").chmod(0o755)
     found = await detect_hardware(DetectConfig(enabled=False, labels_dir=str(tmp_path), probes_dir=str(tmp_path)))

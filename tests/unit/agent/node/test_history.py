@@ -141,7 +141,7 @@ def test_recording_from_one_thread_while_others_read_loses_nothing():
 # Failures
 
 
-def test_recorded_failure_blocks_that_workload_on_that_node_cluster_wide_for_a_day(cluster):
+def test_crash_blocks_the_workload_on_that_node_for_a_day(cluster):
     one, two, three = cluster.nodes.values()
     held = one.fail(GO, FailureClass.EXEC_CRASH, UNIX + 0.7)
     assert (held.count, held.expires_at, held.is_blocking) == (1, UNIX + DAY, True)
@@ -194,7 +194,7 @@ def test_successful_run_clears_failures_of_the_same_node_and_workload(cluster):
     assert holds(three, attrs.evolve(GO, workload_class="batch-script")) is not None
 
 
-def test_a_success_deletes_failures_that_only_this_node_has(cluster):
+def test_successful_run_deletes_a_failure_record_that_no_other_node_has(cluster):
     one = cluster.nodes["one"]
     one.fail(GO, FailureClass.EXEC_CRASH, UNIX)
     one.observe(run(at=UNIX + 6))
@@ -293,7 +293,7 @@ async def test_close_saves_unsaved_history(state):
     assert len(Histories(state, lambda _: None, dict).own.observations) == 1
 
 
-async def test_expired_history_is_pruned_but_a_cleared_failure_is_kept_until_it_expires(state):
+async def test_history_pruning_keeps_a_cleared_failure_until_it_expires(state):
     now = time.time()
     node = Histories(state, lambda _: None, dict)
     node.observe(run(at=now - FRESH_SECONDS - 60, success=False))

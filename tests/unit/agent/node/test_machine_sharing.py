@@ -33,7 +33,7 @@ def subtracted(me, *others):
     return dict(sum_resources_claimed_via_other_agents(me, agents_sharing_capacity(me, others)).granted)
 
 
-def test_embedded_and_system_agents_subtract_each_others_grants_but_two_system_agents_do_not():
+def test_agents_on_one_machine_subtract_each_others_claims_unless_both_are_system_agents():
     others = resident("app", granted=100), resident("service-2", granted=10)
     assert subtracted(resident("service"), *others) == {"memory": 100}
     assert subtracted(resident("me"), *others) == {"memory": 110}
@@ -60,12 +60,12 @@ def test_grants_of_a_dead_agent_or_of_this_agents_previous_run_are_not_subtracte
         ({"granted": 150, "ram_limit_mb": 200, "cgroups": "mine"}, 150),
     ],
 )
-def test_cgroup_limited_agent_subtracts_outside_grants_only_once_the_rest_of_the_machine_is_full(other, amount):
+def test_agent_in_a_cgroup_loses_memory_to_other_agents_only_when_the_machine_is_full(other, amount):
     me = resident("me", ram_limit_mb=200, cgroups="mine")
     assert subtracted(me, resident("service", **other)).get("memory", 0) == amount
 
 
-def test_embedded_agent_follows_the_only_system_agent_of_its_host_even_when_that_is_stopped():
+def test_embedded_agent_follows_the_system_agent_on_its_host_even_if_that_agent_is_stopped():
     def follows(me, *others):
         node = find_system_agent_to_follow(me, system_agents_to_obey(me, others))
         return node and node.node_id
@@ -78,7 +78,7 @@ def test_embedded_agent_follows_the_only_system_agent_of_its_host_even_when_that
     assert follows(resident("simulated", stated="hostname"), running) is None
 
 
-def test_embedded_agent_publishes_the_system_agents_drain_and_then_restores_its_own_cordon():
+def test_embedded_agent_stays_cordoned_after_the_system_agents_drain_ends():
     sent = []
     schedule = BlockingSchedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
     schedule.change(Schedulable.CORDONED, weight=50)

@@ -45,7 +45,7 @@ def test_duplicate_or_oversized_runtime_registration_is_refused(runtimes, told):
         assert len(told) == 1
 
 
-def test_registering_a_higher_edition_updates_labels_without_a_gap_or_a_new_start_time(runtimes, told):
+def test_reregistering_a_worker_with_new_labels_keeps_its_start_time(runtimes, told):
     first = runtimes.register(RAY)
     with runtimes.register(attrs.evolve(RAY, labels={"shoal.edition": 2})):
         first.close()
@@ -108,7 +108,7 @@ def test_proxy_reports_have_a_separate_limit_and_never_displace_workers(tmp_path
         assert (len(full.runtimes), full.avoiding) == (MAX_RUNTIMES, ())
 
 
-def test_actor_keeps_its_first_predecessor_label_when_ready_and_after_an_agent_restart(tmp_path):
+def test_actor_keeps_the_label_that_names_its_predecessor_across_an_agent_restart(tmp_path):
     sections, actor = [], attrs.evolve(RAY, claim_id="c")
     with contextlib.closing(StateDirectory(tmp_path)) as state:
         runtimes = RuntimeRegistry(sections.append, state)
@@ -172,7 +172,7 @@ class Run:
                 nursery.cancel_scope.cancel()
 
 
-def test_ready_registration_hides_the_starting_registration_and_keeps_its_start_time():
+def test_worker_keeps_its_start_time_when_it_becomes_ready():
     told, now = [], [1000.0]
     clock = Clock(wall=lambda: now[0], passed=lambda: now[0])
     runtimes = RuntimeRegistry(lambda payload: told.append(RuntimesPayload.decode(payload)), clock=clock)
@@ -186,7 +186,7 @@ def test_ready_registration_hides_the_starting_registration_and_keeps_its_start_
     assert rows == [[[], starting], [ready, []], [[], starting], [[], []]]
 
 
-def test_workers_that_fit_the_quota_while_starting_also_fit_when_ready(runtimes):
+def test_starting_workers_do_not_exceed_the_quota_by_becoming_ready(runtimes):
     workers = [Runtime(name="r", instance=f"{number:032}", handle="10.100.100.100:20000") for number in range(48)]
     for stage in (PublicationState.STARTING, PublicationState.READY):
         for worker in workers:

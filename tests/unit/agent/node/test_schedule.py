@@ -40,7 +40,7 @@ def clock(time):
     return Clock(lambda: time.wall, lambda: time.passed)
 
 
-def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
+def test_node_that_is_not_cordoned_publishes_no_scheduling_state(state, told, clock):
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.publish_unless_default()
     assert (schedule.current, told) == (SchedulePayload(), [])
@@ -79,7 +79,7 @@ def test_a_change_that_cannot_be_stored_is_refused(state, told, monkeypatch, clo
     assert (schedule.current, told) == (SchedulePayload(), [])
 
 
-def test_a_stored_weight_is_kept(state, told, clock):
+def test_ending_a_drain_keeps_the_nodes_stored_weight(state, told, clock):
     state.save("schedule", {"state": "draining", "weight": 30})
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.YES)
@@ -122,7 +122,7 @@ def test_drain_keeps_its_reason_and_deadline_across_a_clock_step_and_a_restart(s
     assert schedule.current == SchedulePayload()
 
 
-def test_drain_deadline_keeps_its_duration_when_the_clock_is_earlier_after_a_reboot(state, told, clock, time):
+def test_drain_keeps_its_duration_when_a_reboot_sets_the_clock_back(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.DRAINING, reason="kernel", deadline_s=600)
     again = BlockingSchedule(state, told.append, Clock(lambda: 1000.0, lambda: 0.0, lambda: "next boot"))
@@ -130,7 +130,7 @@ def test_drain_deadline_keeps_its_duration_when_the_clock_is_earlier_after_a_reb
 
 
 @pytest.mark.parametrize("wrong", [-57 * YEAR, 5 * YEAR])
-def test_a_drain_keeps_its_times_when_the_clock_is_put_right_between_two_runs(state, told, wrong):
+def test_drain_deadline_is_adjusted_when_the_clock_is_corrected_across_a_restart(state, told, wrong):
     """A machine without a clock battery once reported `draining 20811d, 20811d overdue`."""
     schedule = BlockingSchedule(state, told.append, Clock(lambda: 1.8e9 + wrong, lambda: 30.0))
     schedule.change(Schedulable.DRAINING, deadline_s=600)
@@ -152,7 +152,7 @@ def test_invalid_reason_or_times_are_dropped_without_losing_the_schedule(fields,
     assert SchedulePayload.decode(msgpack.packb(fields)) == read
 
 
-def test_disk_full_cordon_is_published_once_and_never_stored(state, told, clock, time):
+def test_cordon_caused_by_a_full_disk_does_not_survive_a_restart(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     for reason in ("", "full", "full"):
         schedule.set_full_disk_cordon(reason)

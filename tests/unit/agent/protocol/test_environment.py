@@ -9,7 +9,7 @@ from shoal.capabilities import DeviceGroup
 CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}
 
 
-def test_numeric_cuda_devices_are_set_with_pci_bus_order_and_uuids_in_a_separate_variable():
+def test_numeric_cuda_visible_devices_forces_the_pci_bus_device_order():
     made = build_claim_environment(CLAIM | {"cuda_numbers": [2, 0]}, {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
     assert (made["CUDA_VISIBLE_DEVICES"], made["CUDA_DEVICE_ORDER"]) == ("2,0", "PCI_BUS_ID")
     assert (
@@ -31,7 +31,7 @@ def test_every_gpu_variable_that_a_node_sets_is_on_the_allow_list(vendor, addres
     assert gpu_visibility_env_vars([device]).keys() <= ALLOWED_CLAIM_VARIABLES
 
 
-def test_omp_num_threads_is_kept_if_set_by_the_user_but_replaced_if_set_by_an_outer_claim():
+def test_nested_claim_overrides_omp_num_threads_unless_the_user_set_it():
     outer = {"env": {**gpu_visibility_env_vars([]), "OMP_NUM_THREADS": "16"}}
     assert (
         build_claim_environment(CLAIM, build_claim_environment(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"]
@@ -51,7 +51,7 @@ def test_using_the_environment_of_a_remote_claim_warns_with_its_node_name():
     )
 
 
-def test_apptainer_gets_the_claimed_gpus_in_place_of_an_earlier_choice():
+def test_claimed_gpus_override_inherited_apptainer_gpu_variables():
     claim = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a"}, "cuda_numbers": [3]}
     found = build_claim_environment(claim, {"APPTAINERENV_HIP_VISIBLE_DEVICES": "0", "APPTAINERENV_OWN": "1"})
     passed = {name.partition("_")[2]: value for name, value in found.items() if name.startswith("APPTAINERENV_")}

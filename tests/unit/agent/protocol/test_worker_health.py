@@ -38,7 +38,7 @@ def test_worker_that_is_still_loading_never_exceeds_a_health_timeout():
     )
 
 
-def test_unanswered_check_is_overdue_after_two_minutes_and_a_late_response_restores_ready():
+def test_worker_times_out_after_two_minutes_without_answering_a_health_check():
     health = served()
     health.record_check_started(100)
     health.record_check_started(109)
@@ -51,14 +51,14 @@ def test_unanswered_check_is_overdue_after_two_minutes_and_a_late_response_resto
     )
 
 
-def test_worker_is_overdue_after_thirty_seconds_of_failed_checks():
+def test_worker_times_out_after_thirty_seconds_of_failed_health_checks():
     health = served()
     checks = (10, "500"), (11, "500"), (39, "500"), (40, "refused")
     assert states_after(health, *checks) == ["ready", "failing", "failing", "overdue"]
     assert health.describe_exceeded_limit(40) == "the worker failed its check for 30 s: refused"
 
 
-def test_a_success_resets_the_number_and_the_time_of_failed_checks():
+def test_successful_health_check_resets_the_failure_count_and_timer():
     checks = (10, "500"), (11, "500"), (35, ""), (41, "500"), (70, "500"), (71, "500"), (72, "")
     health = served()
     assert states_after(health, *checks) == ["ready", "failing", "ready", "ready", "failing", "overdue", "ready"]
@@ -80,7 +80,7 @@ def test_health_time_option_sets_the_timeout_for_both_unanswered_and_failed_chec
     assert states_after(served(limit), (0, "500"), (limit - 1, "500"), (limit, "500"))[1:] == ["failing", "overdue"]
 
 
-def test_time_while_checks_are_skipped_does_not_count_against_the_worker():
+def test_skipped_health_checks_do_not_count_against_the_worker():
     health = served()
     health.record_check_result(1, "unreachable")
     health.record_check_started(2)
@@ -102,11 +102,11 @@ def row(instance, state="ready", user="ann", labels=(REVISION,)):
         ([], [row("s", user="bob"), row("old", labels=())], False),
     ],
 )
-def test_stopping_an_unhealthy_worker_is_left_to_its_supervisor_while_no_other_is_ready(others, supervisors, is_left):
+def test_only_the_supervisor_may_stop_an_unhealthy_worker_when_no_other_worker_is_ready(others, supervisors, is_left):
     assert must_leave_stop_to_supervisor(row("a"), [row("a"), *others], supervisors) == is_left
 
 
-def test_a_late_error_does_not_make_a_silent_worker_ready():
+def test_late_error_response_to_a_health_check_does_not_make_the_worker_ready():
     health = served()
     health.record_check_started(100)
     assert states_after(health, (120, "503"), (121, "")) == ["failing", "ready"]

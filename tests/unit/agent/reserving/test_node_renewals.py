@@ -75,7 +75,7 @@ async def test_claims_with_different_ttls_are_renewed_in_batches_and_on_time(hol
     assert sum(len(ids) for *_, ids in holder.calls) > 10 * len(holder.calls)
 
 
-async def test_slow_node_causes_no_lost_leases_or_overload_pause_with_512_short_leases(holder, autojump_clock):
+async def test_all_512_short_leases_are_renewed_in_time_on_a_slow_node(holder, autojump_clock):
     holder.delay, owners = 0.4, holder.coordinator.node_client
     for number in range(512):
         holder.keep(f"c{number}", 5)
@@ -85,9 +85,7 @@ async def test_slow_node_causes_no_lost_leases_or_overload_pause_with_512_short_
 
 
 @pytest.mark.parametrize("version", ["0.7.0", ""])
-async def test_node_on_an_old_release_gets_unbatched_renewals_and_only_that_node_is_throttled(
-    holder, autojump_clock, version
-):
+async def test_renewals_are_not_batched_for_a_node_on_an_old_release(holder, autojump_clock, version):
     holder.box.version, holder.delay, owners = version, 0.4, holder.coordinator.node_client
     for number in range(40):
         holder.keep(f"c{number}")
@@ -99,7 +97,7 @@ async def test_node_on_an_old_release_gets_unbatched_renewals_and_only_that_node
     assert [(call, len(ids)) for _, call, ids in holder.calls[40:]] == [("renew_many", 40)]
 
 
-async def test_signal_triggers_an_immediate_renewal_that_an_older_response_cannot_overwrite(holder, autojump_clock):
+async def test_stale_renewal_response_does_not_overwrite_a_newer_cancellation(holder, autojump_clock):
     holder.delay = 2
     holder.keep("a")
     await trio.sleep(20.5)
@@ -122,7 +120,7 @@ async def test_first_renewals_of_a_burst_of_adopted_claims_are_batched(holder, a
     assert sum(len(ids) for *_, ids in holder.calls) == 200
 
 
-async def test_first_renewal_of_a_possibly_forwarded_claim_is_not_batched(holder, autojump_clock):
+async def test_first_renewal_is_not_batched_if_another_agent_may_own_the_gpu(holder, autojump_clock):
     holder.box.gpu_owners = ("service",)
     for claim_id in "ab":
         holder.keep(claim_id, is_granted=False)

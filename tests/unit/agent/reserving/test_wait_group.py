@@ -56,7 +56,7 @@ def test_group_is_spread_over_both_racks_when_the_second_rack_responds_slightly_
     assert granted(group, 10.1, free="ab") == "ab"
 
 
-def test_each_waiting_group_exceeds_max_skew_only_after_its_own_short_delay():
+def test_gang_waits_200_ms_before_accepting_an_uneven_spread():
     group = queued()
     for now in (10.0, 20.0):
         assert granted(group, now, free="a") == granted(group, now + 0.1, free="a") == ""
@@ -104,7 +104,7 @@ ON_MANY_NODES = GroupShape(2, Strategy.SPREAD)
     ("shape", "preferred"),
     [(ON_MANY_NODES, ""), (GroupShape(2), "a"), (GroupShape(2, spread=Spread(label="rack", max_skew=2)), "")],
 )
-def test_group_waits_for_a_free_node_whose_queue_entry_is_being_renewed(shape, preferred, room, layout):
+def test_gang_placement_waits_for_a_pending_response_from_a_better_node(shape, preferred, room, layout):
     racks = SlowRacks(shape, preferred)
     racks.step(10.0)  # both tickets are due
     racks.answer("b", 2, 10.0)
@@ -113,7 +113,7 @@ def test_group_waits_for_a_free_node_whose_queue_entry_is_being_renewed(shape, p
     assert racks.claimed == layout
 
 
-def test_group_does_not_wait_for_a_renewal_on_a_node_outside_its_layout():
+def test_gang_placement_does_not_wait_for_a_node_that_it_does_not_need():
     racks = SlowRacks(GroupShape(2))
     racks.step(10.0)
     racks.answer("b", 2, 10.0)
@@ -129,7 +129,7 @@ def test_group_skips_a_node_that_does_not_respond_within_200_ms():
     assert racks.claimed == "bb"
 
 
-def test_overlapping_queue_entry_renewals_do_not_extend_the_wait_for_a_better_layout():
+def test_overlapping_node_updates_do_not_extend_the_wait_for_a_better_gang_placement():
     racks = SlowRacks(ON_MANY_NODES)
     racks.step(10.0)
     racks.answer("b", 2, 10.0)
@@ -140,7 +140,7 @@ def test_overlapping_queue_entry_renewals_do_not_extend_the_wait_for_a_better_la
     assert (racks.claimed, list(racks.renewals)) == ("bb", ["a"])
 
 
-def test_group_waits_for_a_better_layout_again_after_losing_its_free_capacity():
+def test_wait_for_a_better_gang_placement_restarts_after_free_capacity_disappears():
     racks = SlowRacks(ON_MANY_NODES)
     for now in (10.0, 20.0):
         racks.step(now)
@@ -161,7 +161,7 @@ def test_group_does_not_wait_for_a_better_layout_when_a_deadline_is_near(shape):
 
 
 @pytest.mark.parametrize(("room", "layout"), [(2, "aa"), (0, "bb")])
-def test_group_waits_for_a_full_preferred_node_that_has_signalled_a_change(room, layout):
+def test_gang_placement_waits_for_a_preferred_node_that_may_have_become_free(room, layout):
     racks = SlowRacks(GroupShape(2), preferred="a")
     racks.step(10.0)
     racks.signal("a", 10.0)

@@ -175,7 +175,7 @@ def test_install_with_root_flag_writes_man_pages_and_shell_completions(tmp_path,
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="systemd is Linux")
-def test_package_layout_goes_under_usr_and_blocks_a_later_install_or_uninstall(tmp_path, capsys):
+def test_system_install_refuses_to_run_over_a_distro_package_installation(tmp_path, capsys):
     command = ["system", "install", "--root", str(tmp_path), "--program", "/usr/bin/shoal"]
     assert entry.main([*command, "--package"]) == 0
     assert below(tmp_path) == {
@@ -236,7 +236,7 @@ def test_install_after_uninstall_does_not_remember_the_agent_only_flag(system):
     assert set(JOB_SHUTDOWN_FILES) < set(system("install"))
 
 
-def test_agent_only_flag_masks_packaged_job_units_and_persists_after_switching_to_pip(system, tmp_path):
+def test_agent_only_flag_masks_the_job_units_of_a_distro_package(system, tmp_path):
     system("install", "--package")
     packaged = below(tmp_path)
     assert system("install", "--agent-only", "--dry-run") == {}

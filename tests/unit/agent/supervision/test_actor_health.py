@@ -9,7 +9,7 @@ def test_actor_with_its_own_health_timeout_is_stopped_only_after_that_timeout():
     assert "end a1" in scene.show(worker("a1", "starting", served=True, health="overdue", patient=True))
 
 
-def test_the_predecessor_stays_until_the_first_check_of_the_new_actor_passes():
+def test_old_actor_keeps_running_until_the_new_actor_passes_a_health_check():
     old, unchecked = worker("a1", revision=0, digest="old"), worker("b1", revision=1, digest="new", unchecked=True)
     scene = Scene(1, old, unchecked, revision=NEW, digest="new")
     assert (scene.run(60), scene.said("is healthy")) == ([], 0)

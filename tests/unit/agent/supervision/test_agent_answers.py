@@ -24,12 +24,12 @@ def view_of(found):
     return ServiceObserver(shoal, "w").read_view("ann", lambda workers: ())
 
 
-def test_view_counts_only_the_current_users_workers_that_have_a_claim():
+def test_supervisor_ignores_workers_of_other_users_and_workers_without_a_claim():
     view = view_of(Workers([ANNS, BOBS, ANNS._replace(claim_id=None)], supervisors=(BOBS,)))
     assert (view.workers, view.supervisors, view.other_users) == ([ANNS], [], ("bob",))
 
 
-def test_view_has_the_local_node_id_as_isolated_only_when_the_agent_is_isolated():
+def test_supervisor_detects_that_its_agent_is_cut_off_from_the_cluster():
     assert view_of(Workers()).isolated_node_id is None
     assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_node_id == "a"
 
@@ -42,7 +42,7 @@ def room_among(*ways, gpus_taken=0):
     return CapacityFinder(shoal, {}).find_free_nodes(CapacitySearch(9))
 
 
-def test_a_model_goes_to_a_cpu_only_where_no_gpu_can_become_free():
+def test_model_falls_back_to_cpu_only_if_no_gpu_can_become_free():
     assert list(room_among("cpu", "offload", "gpu").names_by_id) == ["gpu"]
     assert list(room_among("cpu").names_by_id) == ["cpu"]
     waits = room_among("cpu", "offload", gpus_taken=1)
@@ -85,12 +85,12 @@ def test_a_node_at_its_limit_of_workers_is_skipped_and_the_limit_is_named(publis
     )
 
 
-def test_a_free_node_is_found_behind_many_full_ones():
+def test_capacity_search_finds_one_free_node_among_100_full_nodes():
     assert list(room_in(*(node(f"n{at}", 64) for at in range(100)), node("last"), gpus=1).names_by_id) == ["last"]
 
 
 @pytest.mark.parametrize("unlike", [{"weight": 50}, {"has_gpus": True}, {"tier": "stale"}])
-def test_equal_nodes_are_ranked_by_fewest_workers_only_for_requests_without_gpus(unlike):
+def test_request_without_gpus_prefers_the_node_with_the_fewest_workers(unlike):
     rows = node("a", 2), node("b", 1), node("c", 1), node("d", 0, **unlike)
     assert "".join(room_in(*rows, cpus=1).names_by_id) == "bcad"
     for request in ({"gpus": 0.5}, {"gpu_memory": "4GiB"}, {"task": {"model": "m"}}):
@@ -184,7 +184,7 @@ def test_no_capacity_reason_quotes_the_requirement_when_no_node_has_the_required
 
 
 @pytest.mark.parametrize(("count", "supervised", "warns"), [(1, 0, True), (2, 0, False), (1, 2, False), (2, 2, True)])
-def test_an_update_with_the_same_command_gets_a_warning_unless_the_count_changes(cluster, count, supervised, warns):
+def test_update_that_changes_neither_command_nor_count_gets_a_warning(cluster, count, supervised, warns):
     labels, hints = {"shoal.digest": "same", "shoal.revision": 0}, []
     cluster.add_worker("a", labels=labels)
     if supervised:

@@ -22,34 +22,34 @@ def ended(cluster, **options):
         ({"node": ["a", "b"], "avoid": "b"}, ["b1", "c1"]),
     ],
 )
-def test_count_zero_stops_workers_only_on_selected_nodes_and_skips_avoided_nodes(cluster, clock, choice, left):
+def test_scaling_to_zero_stops_workers_only_on_the_selected_nodes(cluster, clock, choice, left):
     cluster.add_node("c")
     gone = [instance for instance in map(cluster.add_worker, "abc") if instance not in left]
     assert ended(cluster, **choice) == [f"stops {each} on {each[0]}: the count is 0" for each in gone]
     assert (cluster.instances(), cluster.supervisors, clock.now) == (left, [], 0.5)
 
 
-def test_count_zero_spares_other_services_and_users_and_suggests_a_similar_name(cluster):
+def test_scaling_to_zero_spares_the_workers_of_other_services_and_users(cluster):
     for other in ({"name": "webs"}, {"user": "bob"}, {"claim_id": None}, {"name": "wbe", "user": "bob"}):
         cluster.add_worker("a", **other)
     assert ended(cluster) == ["has no workers of yours to stop; did you mean webs?"]
     assert (ended(cluster, name="chat")[1], len(cluster.rows)) == ("has no workers of yours to stop", 4)
 
 
-def test_count_zero_suggests_no_other_name_when_the_service_runs_on_another_node(cluster):
+def test_scaling_to_zero_suggests_no_other_name_when_the_service_runs_on_another_node(cluster):
     cluster.add_worker("a")
     assert ended(cluster, node="b") == ["has no workers of yours to stop"]
 
 
 @pytest.mark.parametrize(("shown_for", "waits"), [(1, 1), (9, 2)])
-def test_count_zero_waits_up_to_2_s_for_stopped_workers_to_disappear(cluster, clock, shown_for, waits):
+def test_scaling_to_zero_waits_up_to_2_s_for_stopped_workers_to_disappear(cluster, clock, shown_for, waits):
     cluster.add_worker("b")
     cluster._cancel = lambda _: cluster.after(shown_for, cluster.rows.clear)
     ended(cluster)
     assert clock.now - cluster.times[0] == pytest.approx(waits, abs=0.06)
 
 
-def test_count_zero_is_refused_while_a_reachable_supervisor_runs(cluster):
+def test_scaling_to_zero_is_refused_while_a_reachable_supervisor_runs(cluster):
     cluster.add_worker("a")
     for node in "ab":
         cluster.add_supervisor(node, {"count": 1})
@@ -63,7 +63,7 @@ def test_count_zero_is_refused_while_a_reachable_supervisor_runs(cluster):
     assert ended(cluster) == ["stops a1 on a: the count is 0"]
 
 
-def test_count_zero_reports_unreachable_nodes_but_ignores_workers_that_already_exited(cluster):
+def test_scaling_to_zero_reports_unreachable_nodes_but_ignores_workers_that_already_exited(cluster):
     for node in "ab":
         cluster.add_worker(node)
     cluster.errors["call cancel"] = Unreachable("no answer")
@@ -74,7 +74,7 @@ def test_count_zero_reports_unreachable_nodes_but_ignores_workers_that_already_e
     assert len(ended(cluster)) == 4
 
 
-def test_count_zero_passes_on_the_hint_of_a_node_that_denies_permission(cluster):
+def test_scaling_to_zero_shows_the_hint_of_a_node_that_denies_permission(cluster):
     for node in "ab":
         cluster.add_worker(node)
     cluster.errors["call cancel"] = NoPermission("the claim belongs to ann on desk", hint="run the command on desk")
@@ -84,7 +84,7 @@ def test_count_zero_passes_on_the_hint_of_a_node_that_denies_permission(cluster)
 
 
 @pytest.mark.parametrize("state", ["dead", "left"])
-def test_count_zero_warns_about_an_unreachable_worker_on_a_down_node(cluster, state):
+def test_scaling_to_zero_warns_about_an_unreachable_worker_on_a_down_node(cluster, state):
     runtimes = [SimpleNamespace(runtime="web", instance="c1"), SimpleNamespace(runtime="other", instance="c2")]
     cluster.add_node("c", state=state, runtimes=runtimes)
     warning = "warning: cannot reach c1 on c, which is down or cut off; repeat this when that node is back"
@@ -96,7 +96,7 @@ def test_count_zero_warns_about_an_unreachable_worker_on_a_down_node(cluster, st
     assert ended(cluster)[4:] == ["stops c1 on c: the count is 0"]
 
 
-def test_count_zero_waits_for_a_new_agent_to_join_before_stopping_workers(cluster):
+def test_scaling_to_zero_waits_for_a_new_agent_to_join_the_cluster(cluster):
     cluster.status_of_agent = {"seeds": 1}
     cluster.after(9, lambda: cluster.add_worker("b"))
     assert ended(cluster) == ["stops b1 on b: the count is 0"]

@@ -17,7 +17,7 @@ def next_search(guard):
 
 
 @pytest.mark.parametrize("is_short", [False, True])
-def test_search_widens_past_the_failure_domain_during_an_update_only_if_workers_are_missing(is_short):
+def test_update_tries_other_failure_domains_only_when_the_service_has_too_few_workers(is_short):
     guard = DomainFilter()
     free = FreeNodes({}, in_place_nodes=("in-b",))
     assert (
@@ -27,7 +27,7 @@ def test_search_widens_past_the_failure_domain_during_an_update_only_if_workers_
 
 
 @pytest.mark.parametrize(("is_short", "crowded"), [(False, set()), (True, {"a"})])
-def test_failure_domain_stays_excluded_as_crowded_only_after_a_search_for_a_missing_worker(is_short, crowded):
+def test_crowded_failure_domain_stays_excluded_only_when_the_service_has_too_few_workers(is_short, crowded):
     guard = DomainFilter()
     assert guard.widen_search_if_timed_out(
         next_search(guard), FreeNodes({}), GOSSIP_SETTLE_SECONDS, is_below_count=is_short

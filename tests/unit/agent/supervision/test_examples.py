@@ -4,7 +4,7 @@ import pytest
 from supervision_scene import Scene, worker
 
 
-def test_worker_that_missed_its_stop_request_counts_again_when_the_other_worker_dies():
+def test_worker_that_missed_its_stop_request_is_kept_when_the_other_worker_dies():
     older, younger = worker("a1"), worker("b1", started=2)
     scene = Scene(1, older, free="")
     scene.run(15)
@@ -22,7 +22,7 @@ MODES = [({}, "start b"), ({"stop_first": True}, "end a1"), ({"idle_seconds": 60
 
 @pytest.mark.parametrize(("mode", "first"), MODES)
 @pytest.mark.parametrize("free", ["b", ""])
-def test_draining_the_only_workers_node_triggers_an_action_only_if_another_node_is_free(mode, first, free):
+def test_worker_on_a_draining_node_is_replaced_only_if_another_node_is_free(mode, first, free):
     scene = Scene(1, worker("a1"), free=free, **mode)
     scene.demand = {"has_requests": True}
     scene.run(15)

@@ -49,7 +49,7 @@ def updating(mode, *old, free="ac"):
 
 @in_both_modes
 @pytest.mark.parametrize("views_before_result", [0, 1, 2])
-def test_failed_start_of_a_new_revision_does_not_count_against_the_old_worker_on_that_node(mode, views_before_result):
+def test_old_worker_keeps_running_when_the_new_revision_fails_on_its_node(mode, views_before_result):
     scene = updating(mode, old := worker("a1"), free="a")
     scene.next_node()
     for workers in [(old, new("a2", "starting")), (old,)][:views_before_result]:
@@ -103,7 +103,7 @@ def test_update_that_fits_only_a_cpu_node_is_retried_on_that_node(mode):
 
 @in_both_modes
 @pytest.mark.parametrize(("free", "third"), [("ab", "b"), ("a", "a")])
-def test_after_two_crashes_a_worker_moves_to_another_node_only_if_that_node_is_free(mode, free, third):
+def test_worker_that_crashed_twice_moves_to_another_node_if_one_is_free(mode, free, third):
     scene = ModelScene(1, free=free, is_busy=True, **mode)
     scene.demand = HELD
     for instance in ("a1", "a2"):
@@ -116,7 +116,7 @@ def test_after_two_crashes_a_worker_moves_to_another_node_only_if_that_node_is_f
 
 @in_both_modes
 @pytest.mark.parametrize(("seconds", "free"), [(1800, "a"), (0, "ad")])
-def test_stop_first_keeps_a_draining_worker_while_the_only_free_node_recently_failed(mode, seconds, free):
+def test_draining_worker_is_not_stopped_while_the_only_free_node_has_a_recent_failure(mode, seconds, free):
     scene = ModelScene(1, free="ab", stop_first=True, **mode)
     scene.demand = HELD
     scene.fail_on(scene.next_node())
@@ -141,12 +141,12 @@ def on_cpu(*uses, **more):
 
 
 @pytest.mark.parametrize(("uses", "node"), [([50], ""), ([2, 2], "a"), ([61], "a")])
-def test_on_demand_model_moves_from_cpu_to_gpu_only_after_more_requests_and_without_stop_first(uses, node):
+def test_on_demand_model_moves_from_cpu_to_gpu_only_if_requests_continue(uses, node):
     assert on_cpu(*uses).next_node() == node
     assert on_cpu(*uses, stop_first=True).run(100) == []
 
 
-def test_failed_moves_to_a_gpu_keep_the_service_healthy_and_are_retried_within_30_minutes():
+def test_service_stays_available_when_moving_its_worker_to_a_gpu_fails():
     scene = on_cpu(2, 2)
     for _ in range(7):
         assert scene.next_node(1810) == "a"

@@ -15,14 +15,14 @@ def next_node(scene):
 
 
 @pytest.mark.parametrize(("is_refusal", "node"), [(False, "b"), (True, "a")])
-def test_node_is_deprioritized_after_a_failed_start_but_not_after_a_refused_start(is_refusal, node):
+def test_node_loses_priority_when_a_worker_launch_fails_but_not_when_it_is_refused(is_refusal, node):
     scene = Scene(2, worker("b9"), free="a")
     scene.run()
     scene.fail(1, is_refusal=is_refusal)
     assert next_node(scene) == node
 
 
-def test_refused_starts_cause_backoff_and_rank_the_node_last_among_equal_nodes():
+def test_refused_worker_launches_are_retried_with_exponential_backoff():
     scene, pauses = Scene(1, free="a"), []
     for number in range(1, 5):
         pauses.append(scene.until("start a"))
@@ -35,7 +35,7 @@ def test_refused_starts_cause_backoff_and_rank_the_node_last_among_equal_nodes()
 
 
 @pytest.mark.parametrize(("seconds", "node"), [(1790, "b"), (1800, "a")])
-def test_a_failure_is_forgotten_after_half_an_hour(seconds, node):
+def test_node_regains_its_priority_30_minutes_after_a_failed_worker_launch(seconds, node):
     scene = Scene(2, worker("b9"), free="a")
     scene.run()
     scene.fail(1)
@@ -43,7 +43,7 @@ def test_a_failure_is_forgotten_after_half_an_hour(seconds, node):
     assert next_node(scene) == node
 
 
-def test_node_whose_worker_became_unresponsive_is_deprioritized_for_the_next_start():
+def test_node_loses_priority_after_its_worker_becomes_unresponsive():
     scene = Scene(2, worker("a1"), worker("b9"), free="")
     scene.run(11)
     scene.show(sick("a1", "silent"), worker("b9"), seconds=25)
@@ -78,7 +78,7 @@ def test_worker_lost_with_its_dead_node_does_not_count_as_a_failure_of_that_node
         ([worker("a1")], 0),
     ],
 )
-def test_worker_exit_possibly_caused_by_another_supervisor_triggers_no_backoff(rows, pause):
+def test_no_backoff_follows_when_another_supervisor_may_have_stopped_the_worker(rows, pause):
     scene = Scene(2, *rows, free="")
     scene.run()
     scene.closed, scene.free, scene.workers = dict.fromkeys("bc", NodeUnavailability.DEAD), "a", []
@@ -103,7 +103,7 @@ def failing_everywhere(count, failures, *rows):
 
 
 @pytest.mark.parametrize(("count", "pauses"), [(1, [0, 0, 1, 2, 4, 8]), (2, [0, 0, 0, 1, 1, 2])])
-def test_all_starts_back_off_once_failed_nodes_outnumber_the_desired_workers(count, pauses):
+def test_whole_service_backs_off_once_more_nodes_have_failed_than_workers_are_wanted(count, pauses):
     assert failing_everywhere(count, 6, *[worker("z1")][: count - 1])[1] == pauses
 
 
@@ -122,7 +122,7 @@ def test_service_wide_backoff_does_not_delay_replacing_a_stable_or_lost_worker(r
     assert scene.show() == ["start x"]
 
 
-def test_stable_worker_resets_the_service_wide_backoff_and_its_nodes_backoff():
+def test_backoff_resets_once_a_worker_runs_stably():
     scene, _ = failing_everywhere(2, 8, worker("z1", "starting"))
     scene.show(worker("z1", "starting"), worker("h1"), seconds=11)
     scene.free, scene.workers = "h", [worker("h1")]
@@ -131,7 +131,7 @@ def test_stable_worker_resets_the_service_wide_backoff_and_its_nodes_backoff():
     assert scene.until("start h") == 1
 
 
-def test_failed_queued_starts_back_off_until_a_queued_start_yields_a_worker():
+def test_failed_launches_from_the_wait_queue_back_off_until_a_worker_appears():
     scene, pauses = Scene(2, free="", is_busy=True), []
     for number in range(1, 5):
         pauses.append(scene.until("start None"))
@@ -143,7 +143,7 @@ def test_failed_queued_starts_back_off_until_a_queued_start_yields_a_worker():
     assert scene.said("the queued start has failed: exit code 1") == 5
 
 
-def test_queued_start_stays_in_the_wait_queue_while_a_failed_node_is_retried():
+def test_queued_worker_launch_stays_queued_while_a_failed_node_is_retried():
     scene = Scene(1, free="a", is_busy=True)
     for number in range(1, 4):
         scene.until("start a")
@@ -154,7 +154,7 @@ def test_queued_start_stays_in_the_wait_queue_while_a_failed_node_is_retried():
     assert scene.show(worker("a1")) == ["withdraw 4"]
 
 
-def test_start_that_times_out_without_a_worker_deprioritizes_its_node():
+def test_node_loses_priority_when_a_worker_launch_on_it_times_out():
     scene = Scene(2, worker("b9"), free="a", start_timeout_s=20)
     scene.run()
     assert scene.until("withdraw 1") == 19.75
@@ -162,7 +162,7 @@ def test_start_that_times_out_without_a_worker_deprioritizes_its_node():
     assert next_node(scene) == "b"
 
 
-def test_overdue_unhealthy_workers_are_stopped_if_a_worker_is_ready_but_not_while_one_starts():
+def test_unhealthy_workers_are_not_stopped_while_the_only_other_worker_is_starting():
     overdue = sick("a1", "overdue"), sick("b1", "overdue")
     assert Scene(3, *overdue, worker("c1"), free="").run() == ["end a1", "end b1"]
     assert Scene(3, *overdue, worker("c1", "starting"), free="").run(20) == []
@@ -171,7 +171,7 @@ def test_overdue_unhealthy_workers_are_stopped_if_a_worker_is_ready_but_not_whil
     assert scene.show(*overdue, seconds=1) == []
 
 
-def test_overdue_unhealthy_worker_is_stopped_without_delay_after_the_service_was_ready_again():
+def test_delay_between_stopping_unhealthy_workers_resets_once_a_worker_is_ready():
     scene = Scene(2, sick("a1", "overdue"), free="")
     assert scene.run() == ["end a1"]
     scene.show(worker("b1"))
@@ -202,13 +202,13 @@ def test_only_the_active_supervisor_counts_failures_against_an_update(senior, is
         (lambda name: worker(name, "starting"), False),
     ],
 )
-def test_only_late_or_unhealthy_workers_of_the_new_revision_count_as_update_failures(row, is_counted):
+def test_only_failing_workers_of_the_new_revision_abort_an_update(row, is_counted):
     scene = Scene(1, worker("a1"), row("b1"), row("c1"), free="", revision=NEW, digest="new", start_timeout_s=1)
     scene.run(4)
     assert is_given_up(scene) == is_counted
 
 
-def test_aborted_update_cancels_its_pending_starts_and_stops_its_unverified_workers():
+def test_aborted_update_stops_its_new_workers_and_pending_launches():
     rows = worker("a1"), worker("a2", "starting"), new("b1", "starting"), new("b2", "draining")
     scene = Scene(6, *rows, free="cde", revision=NEW, digest="new")
     assert scene.run() == ["start c", "start d", "start e"]
@@ -218,7 +218,7 @@ def test_aborted_update_cancels_its_pending_starts_and_stops_its_unverified_work
     assert (scene.lines[-1], scene.label("shoal.given_up")) == ("stops b1 on b: its update has failed", "1:new")
 
 
-def test_revision_with_a_stable_worker_is_not_aborted_by_later_start_failures():
+def test_launch_failures_do_not_abort_an_update_that_has_a_stable_worker():
     scene = Scene(2, new("a1"), free="b", revision=NEW, digest="new")
     scene.run(11)
     for number in range(1, 4):

@@ -59,7 +59,7 @@ def test_cpu_worker_is_replaced_by_a_gpu_worker_once_a_gpu_has_been_free_for_30_
     ]
 
 
-def test_workers_move_one_at_a_time_and_spread_over_the_gpus(cluster, clock, on_cpu):
+def test_cpu_workers_move_to_free_gpus_one_at_a_time(cluster, clock, on_cpu):
     with on_cpu(2):
         for node in "bc":
             cluster.add_node(node, way="one_gpu")
@@ -85,9 +85,7 @@ def test_model_stays_on_cpu_if_the_gpu_is_too_small_busy_or_has_waiting_requests
 
 
 @pytest.mark.parametrize("interruption", ["waiter", "no agent"])
-def test_timer_for_a_move_to_a_gpu_restarts_after_a_waiting_request_or_agent_outage(
-    cluster, clock, on_cpu, interruption
-):
+def test_delay_before_moving_a_worker_to_a_gpu_restarts_after_an_interruption(cluster, clock, on_cpu, interruption):
     with on_cpu():
         cluster.add_node("b", way="one_gpu")
         clock.sleep(10)
@@ -116,7 +114,7 @@ def test_failed_moves_to_a_gpu_are_retried_with_exponential_backoff(cluster, clo
     assert (moves(cluster), cluster.instances()) == ([50.5, 115.5], ["a1"])
 
 
-def test_a_move_that_succeeds_clears_the_failures_of_its_node(cluster, clock, on_cpu):
+def test_successful_move_to_a_gpu_clears_the_target_nodes_backoff(cluster, clock, on_cpu):
     with on_cpu(2):
         cluster.add_node("b", way="one_gpu")
         cluster.on_job = lambda job: (cluster.fail if job.id == "3" else cluster.serve)(job)
@@ -128,7 +126,7 @@ def test_a_move_that_succeeds_clears_the_failures_of_its_node(cluster, clock, on
         assert remark(cluster) == "it moves to b when a GPU there has been free for 30s"
 
 
-def test_model_is_not_moved_to_a_gpu_while_an_older_supervisor_runs_for_the_service(cluster, clock, on_cpu):
+def test_model_does_not_move_to_a_gpu_while_a_supervisor_of_an_older_release_runs(cluster, clock, on_cpu):
     with on_cpu():
         cluster.add_node("b", way="one_gpu")
         cluster.add_supervisor("z", {"count": 1, "shoal.revision": 0})
@@ -138,14 +136,14 @@ def test_model_is_not_moved_to_a_gpu_while_an_older_supervisor_runs_for_the_serv
         assert moves(cluster) == []
 
 
-def test_a_move_leaves_out_a_node_where_the_fixed_port_is_in_use(cluster, clock, on_cpu):
+def test_worker_does_not_move_to_a_gpu_node_where_its_fixed_port_is_in_use(cluster, clock, on_cpu):
     with on_cpu(port=80):
         cluster.nodes["a"].way = "one_gpu"
         clock.sleep(45)
     assert moves(cluster) == []
 
 
-def test_the_worker_of_a_start_function_is_not_moved(cluster, clock):
+def test_worker_launched_by_a_python_callback_is_not_moved_to_a_gpu(cluster, clock):
     cluster.nodes["b"].way = "one_gpu"
     with cluster.supervise(start=lambda **_: cluster.add_worker("a", labels={"shoal.on_cpu": "cpu"}), gpus=1):
         clock.sleep(45)
@@ -174,11 +172,11 @@ def of_this_release(*instances, **labels):
         ([slow("a1")], {"supervisors": of_this_release("me", revision=2, digest="later")}, []),
     ],
 )
-def test_move_to_a_gpu_starts_only_on_the_active_supervisor_of_a_settled_service(rows, how, orders):
+def test_only_the_active_supervisor_of_a_stable_service_moves_a_worker_to_a_gpu(rows, how, orders):
     assert Scene(how.pop("count", 1), *rows, free="b", **how).run(60) == orders
 
 
-def test_standby_supervisor_finishes_a_move_to_a_gpu_only_after_taking_over():
+def test_standby_supervisor_completes_a_move_to_a_gpu_only_after_becoming_active():
     scene = Scene(1, slow("a1"), worker("b1", "starting", started=2), supervisors=of_this_release("z", "me"))
     assert scene.run(100) == []
     scene.supervisors = scene.supervisors[1:]
@@ -187,7 +185,7 @@ def test_standby_supervisor_finishes_a_move_to_a_gpu_only_after_taking_over():
     assert scene.until("end a1") == 12
 
 
-def test_newest_surplus_worker_is_stopped_instead_of_the_cpu_worker_if_an_older_supervisor_runs():
+def test_scale_down_stops_the_newest_worker_if_a_supervisor_of_an_older_release_runs():
     supervisors = [*of_this_release("me"), supervisor("z", 5, 1)]
     assert Scene(1, slow("a1"), worker("b1", started=2), supervisors=supervisors).run(3) == ["end b1"]
 

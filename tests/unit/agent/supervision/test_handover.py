@@ -13,7 +13,7 @@ def hand_over(cluster, claim_id, node, seconds):
     record_claims_for_supervisor([{"claim_id": claim_id, "node_id": f"id-{node}", "name": node}], is_handover=True)
 
 
-def test_start_is_retried_with_backoff_once_all_its_claims_have_ended(cluster, clock):
+def test_actor_launch_is_retried_with_backoff_after_all_its_claims_end(cluster, clock):
     def start(node, **_):
         times.append(clock.now)
         hand_over(cluster, "short", node, 1)
@@ -26,7 +26,7 @@ def test_start_is_retried_with_backoff_once_all_its_claims_have_ended(cluster, c
     assert cluster.await_line(FAILED).startswith("warning: the start on a has failed: the claim on a")
 
 
-def test_unanswered_claims_query_does_not_mark_the_start_as_failed(cluster, clock):
+def test_actor_launch_does_not_count_as_failed_while_its_node_is_unresponsive(cluster, clock):
     cluster.errors["call claims"] = TryAgain("a does not answer")
     with cluster.supervise(start=lambda node, **_: hand_over(cluster, "c", node, 1)):
         clock.sleep(60)
@@ -35,7 +35,7 @@ def test_unanswered_claims_query_does_not_mark_the_start_as_failed(cluster, cloc
         cluster.await_line(FAILED, 2)
 
 
-def test_a_failed_load_is_noticed_after_a_later_start_on_its_node_has_succeeded(cluster, clock):
+def test_failed_actor_launch_is_retried_although_a_later_launch_on_its_node_succeeded(cluster, clock):
     def start(node, **_):
         claim_id, seconds = next(claims)
         hand_over(cluster, claim_id, node, seconds)
@@ -47,7 +47,7 @@ def test_a_failed_load_is_noticed_after_a_later_start_on_its_node_has_succeeded(
         assert len(supervisor.wait(30)) == 2
 
 
-def test_stop_first_update_succeeds_when_the_new_actor_takes_two_minutes_to_load(cluster):
+def test_update_without_worker_overlap_succeeds_when_the_new_actor_loads_for_two_minutes(cluster):
     def start(node, labels, **_):
         hand_over(cluster, "a2", node, math.inf)
         cluster.after(120, lambda: cluster.add_worker(node, labels=labels))
@@ -67,7 +67,7 @@ def test_loading_actor_is_not_started_twice_when_another_worker_appears_and_exit
     assert sum("starts a worker" in line for line in cluster.lines) == 1
 
 
-def test_a_queued_start_that_has_got_its_claim_is_not_repeated_on_a_free_node(cluster, clock):
+def test_queued_actor_launch_is_not_repeated_once_it_holds_a_claim(cluster, clock):
     def start(node, **_):
         nodes.append(node)
         clock.sleep(5)

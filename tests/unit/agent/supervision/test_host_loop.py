@@ -89,7 +89,7 @@ async def test_async_start_function_runs_in_the_host_loop_with_host_and_thread_c
 
 
 @in_both
-async def test_leaving_the_block_stops_the_supervisor_before_cancelling_its_starts(library, played, block):
+async def test_leaving_async_with_stops_the_supervisor_before_cancelling_worker_launches(library, played, block):
     async def serves():
         played.steps.append("serves")
         try:
@@ -120,7 +120,7 @@ async def test_supervisor_is_stopped_when_the_host_task_is_cancelled_during_star
 
 
 @in_both
-async def test_async_wait_polls_until_workers_are_ready_unless_given_a_timeout(library, played, block):
+async def test_async_wait_without_a_timeout_polls_until_workers_are_ready(library, played, block):
     played.wait.side_effect = [DeadlinePassed("no"), DeadlinePassed("no"), ("worker",)]
     async with block as supervisor:
         with pytest.raises(DeadlinePassed):
@@ -137,7 +137,7 @@ async def test_supervisor_startup_error_is_raised_from_async_with(library, playe
             pass
 
 
-def test_sync_with_block_uses_the_embedded_agent_but_raises_inside_its_event_loop(played):
+def test_synchronous_with_block_raises_inside_the_agents_event_loop(played):
     agent = Mock(is_in_loop=Mock(side_effect=[False, True]))
     with (block := hosted.SupervisorContextManager(agent, "")) as supervisor:
         assert (supervisor, played.shoal, played.awaiting) == (played, agent, None)

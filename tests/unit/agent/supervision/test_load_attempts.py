@@ -60,7 +60,7 @@ def test_speed_enum_bounds_equal_the_cpu_and_gpu_speed_constants():
     assert (min(Speed), max(Speed)) == (CPU_SPEED, GPU_SPEED)
 
 
-def test_model_is_tried_on_each_node_and_next_time_starts_on_the_node_that_worked():
+def test_model_loads_first_on_the_node_where_it_last_loaded_successfully():
     lab = Lab("abc")
     assert [lab.request("c"), lab.request("c")] == ["abc", "c"]
     assert lab.label("shoal.load_failed") is None
@@ -73,7 +73,7 @@ def test_failed_load_is_retried_first_on_the_node_of_the_last_successful_load():
     assert lab.request("c") == "ac"
 
 
-def test_only_two_load_attempts_may_evict_and_later_requests_try_untried_nodes_first():
+def test_one_request_evicts_workers_on_at_most_two_nodes_when_loading_keeps_failing():
     lab = Lab("abcde", full="abcd")
     assert [lab.request() for _ in range(5)] == ["abe!", "c!", "d!", "a!", "b!"]
 
@@ -96,7 +96,7 @@ def failed_twice_on_the_gpu():
     return lab
 
 
-def test_model_evicts_nothing_for_30_minutes_on_a_node_where_its_load_failed_twice():
+def test_model_that_failed_twice_on_a_node_evicts_no_worker_there_for_30_minutes():
     lab = failed_twice_on_the_gpu()
     lab.now += 29 * 60
     assert lab.request("ac") == "c"
@@ -112,19 +112,19 @@ def test_model_still_uses_free_capacity_on_a_node_where_its_load_failed_twice(sh
 
 
 @pytest.mark.parametrize(("nodes", "tried"), [("a", "a"), ("ac", "ca")])
-def test_model_evicts_again_on_a_twice_failed_node_if_the_fallback_node_is_gone_or_fails(nodes, tried):
+def test_model_returns_to_a_node_where_it_failed_twice_when_the_fallback_node_is_unusable(nodes, tried):
     lab = failed_twice_on_the_gpu()
     lab.nodes = nodes
     assert lab.request("a") == tried
 
 
-def test_exclusive_gpu_is_tried_once_per_request_and_never_with_explicit_resources():
+def test_failed_model_load_is_retried_on_an_exclusive_gpu_once_per_request():
     lab = Lab("ab", shared="ab")
     assert [lab.request("B"), lab.request("B")] == ["abA!", "B"]
     assert Lab("ab", shared="ab", is_estimated=False).request() == "ab!"
 
 
-def test_load_failure_is_reported_without_waiting_for_an_untried_node_occupied_by_a_job():
+def test_failed_model_load_is_reported_without_waiting_for_a_busy_node():
     lab = Lab("ab", jobs="b")
     assert [lab.request(), lab.request("a")] == ["a!", "a"]
 
@@ -151,7 +151,7 @@ def test_failed_load_is_reported_and_not_retried_after_the_client_has_left():
     assert (scene.show(seconds=60), scene.label("shoal.load_failed")) == ([], True)
 
 
-def test_late_failure_of_an_earlier_start_does_not_affect_the_next_worker():
+def test_late_failure_of_an_earlier_launch_does_not_affect_the_next_worker():
     scene = loading()
     scene.show()
     scene.until("start None")
@@ -172,7 +172,7 @@ def test_misconfigured_command_counts_as_one_failure_and_is_not_retried_on_anoth
 
 
 @pytest.mark.parametrize(("stop", "is_failure"), [("was evicted for chat of ann", True), ("was cancelled", False)])
-def test_misconfigured_worker_counts_as_failed_when_evicted_but_not_when_cancelled(stop, is_failure):
+def test_eviction_of_a_misconfigured_worker_counts_as_a_failed_model_load(stop, is_failure):
     scene = loading(advice="listens only on loopback")
     scene.demand["stop_reasons"] = {"a1": stop}
     scene.show()

@@ -34,7 +34,7 @@ def test_job_worker_moves_from_a_small_gpu_to_a_free_fast_gpu_but_an_actor_stays
     assert graphics_only.instances() == instances
 
 
-def test_command_without_gpus_does_not_publish_the_leaves_small_gpus_label(cluster):
+def test_service_without_gpus_does_not_advertise_moving_to_faster_gpus(cluster):
     with cluster.supervise(command=["serve"]) as supervisor:
         supervisor.wait(5)
         assert "shoal.leaves_small_gpus" not in cluster.supervisors[-1].labels
@@ -91,7 +91,7 @@ def test_actor_cancelled_by_a_user_counts_as_stopping_until_its_grace_period_end
     assert after_the_first(stops) == [(0, set(), 1), (17, set(), 0)]
 
 
-def test_a_worker_whose_node_is_dead_is_not_awaited(cluster, clock, stops):
+def test_supervisor_does_not_wait_for_the_claim_of_a_worker_on_a_dead_node(cluster, clock, stops):
     cluster.add_worker("b")
     with cluster.supervise():
         clock.sleep(15)
@@ -145,7 +145,7 @@ def test_service_scaled_to_zero_stops_searching_once_a_suitable_node_is_found(cl
         assert cluster.arguments_of("call explain") == []
 
 
-def test_a_search_that_finds_no_suitable_node_marks_the_service_as_failing(cluster, clock, on_demand):
+def test_on_demand_service_is_marked_as_failing_when_no_node_is_suitable(cluster, clock, on_demand):
     for node in cluster.nodes.values():
         node.slots = 0
     cluster.errors["call claims"] = Unreachable("away")
@@ -155,7 +155,7 @@ def test_a_search_that_finds_no_suitable_node_marks_the_service_as_failing(clust
         assert clock.wait(lambda: "shoal.load_failed" in cluster.supervisors[-1].labels, 1)
 
 
-def test_failed_load_on_a_node_shared_with_another_model_is_retried_exclusively(cluster, clock, on_demand, monkeypatch):
+def test_model_that_fails_to_load_beside_another_model_is_retried_alone(cluster, clock, on_demand, monkeypatch):
     def fail_on_a(job):
         job.task |= {"attempt": 1, "node": "a", "logs": [{"node_id": "id-a"}]}
         job.end("exit code 3")

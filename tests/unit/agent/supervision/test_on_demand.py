@@ -24,7 +24,7 @@ def wake(scene, instance="a1"):
     scene.show(worker(instance, "starting"))
 
 
-def test_on_demand_worker_is_started_only_for_a_waiting_request_and_via_the_wait_queue():
+def test_on_demand_worker_is_launched_only_when_a_request_is_waiting():
     scene = on_demand()
     scene.demand = RUNNING
     assert scene.run(60) == []
@@ -40,7 +40,7 @@ def test_on_demand_worker_is_started_only_for_a_waiting_request_and_via_the_wait
     assert state(scene).phase is Phase.AWAKE
 
 
-def test_start_queued_behind_a_job_is_shown_as_blocked_and_cancelled_with_its_request():
+def test_queued_worker_launch_is_cancelled_when_its_request_goes_away():
     scene = on_demand(free="", is_busy=True)
     scene.demand = HELD
     assert scene.run(11) == ["start None"]
@@ -50,7 +50,7 @@ def test_start_queued_behind_a_job_is_shown_as_blocked_and_cancelled_with_its_re
     assert (state(scene).phase, scene.warnings) == (Phase.ASLEEP, [])
 
 
-def test_an_eviction_soon_after_the_load_is_no_failure():
+def test_eviction_soon_after_a_model_loads_does_not_count_as_a_failure():
     scene = on_demand()
     wake(scene)
     scene.show(worker("a1"))
@@ -89,7 +89,7 @@ def test_load_failed_label_stays_after_the_backoff_until_a_load_succeeds():
     assert scene.label("shoal.load_failed") is None
 
 
-def test_failed_load_is_retried_on_every_node_at_first_and_later_once_per_backoff():
+def test_failed_model_load_tries_every_node_before_backing_off():
     def after(seconds):
         scene.run(seconds)
         return state(scene).phase, scene.starts[-1].number, scene.starts[-1].search.excluded_nodes
@@ -111,7 +111,7 @@ def test_failed_load_is_retried_on_every_node_at_first_and_later_once_per_backof
     assert scene.label("shoal.load_failed") is None
 
 
-def test_service_enters_the_failed_phase_only_after_the_start_failure_is_reported():
+def test_service_is_marked_as_failed_only_after_the_launch_reports_its_error():
     scene = on_demand(free="a")
     wake(scene)
     scene.show()
@@ -121,7 +121,7 @@ def test_service_enters_the_failed_phase_only_after_the_start_failure_is_reporte
     assert state(scene) == OnDemandServiceState(Phase.FAILED, "its load has failed, so it backs off for 10s")
 
 
-def test_a_failure_counts_once_if_the_job_ends_before_its_worker_is_gone():
+def test_failed_job_and_its_vanished_worker_count_as_one_failure():
     scene = on_demand(free="a")
     wake(scene)
     scene.fail(1)
@@ -129,7 +129,7 @@ def test_a_failure_counts_once_if_the_job_ends_before_its_worker_is_gone():
     assert scene.until("start None") == pytest.approx(10, abs=0.5)
 
 
-def test_a_cancel_soon_after_the_load_is_no_failure():
+def test_cancelling_a_worker_soon_after_it_loads_does_not_count_as_a_failure():
     scene = on_demand()
     wake(scene)
     scene.show(worker("a1"))
@@ -146,7 +146,7 @@ def test_node_drain_stops_an_idle_worker_but_replaces_a_worker_with_requests(dem
     assert scene.show(worker("a1", "draining"), seconds=5) == [order]
 
 
-def test_a_new_command_is_loaded_once_without_a_request():
+def test_updated_on_demand_service_launches_one_worker_without_waiting_for_a_request():
     scene = on_demand(revision=NEW, digest="new")
     assert scene.run(5) == ["start None"]
     scene.show(new("a1"), seconds=11)
@@ -155,7 +155,7 @@ def test_a_new_command_is_loaded_once_without_a_request():
     assert scene.show(seconds=60) == []
 
 
-def test_a_new_command_that_fails_two_rounds_is_given_up():
+def test_update_is_aborted_when_the_new_command_fails_again_after_failing_on_every_node():
     scene = on_demand(revision=NEW, digest="new", free="abc")
     for instance in ("a1", "b1", "c1", "a2"):
         assert not scene.core.role.is_aborted
@@ -167,13 +167,13 @@ def test_a_new_command_that_fails_two_rounds_is_given_up():
     assert scene.core.role.is_aborted
 
 
-def test_update_without_capacity_stops_the_old_worker_before_queueing_the_new_start():
+def test_update_on_a_full_cluster_stops_the_old_worker_before_queueing_its_replacement():
     scene = on_demand(worker("a1", digest="old"), revision=Revision(1, "new"), digest="new", free="", is_busy=True)
     assert scene.run(5)[:2] == ["end a1", "start None"]
 
 
 @pytest.mark.parametrize("idle_seconds", [0, 600])
-def test_standby_starts_a_worker_only_if_the_active_supervisor_ignores_a_request_for_30_s(idle_seconds):
+def test_standby_supervisor_launches_a_worker_when_a_request_is_ignored_for_30_s(idle_seconds):
     def active(phase):
         return [supervisor("b0", 0, count=0, idle=600, phase=phase)]
 
@@ -197,9 +197,7 @@ def test_on_demand_job_gets_the_idle_limit_and_a_one_hour_drain_time(cluster):
 
 
 @pytest.mark.parametrize(("drain_time", "label"), [(None, True), ("1h", None), (0, None)])
-def test_on_demand_job_gets_the_label_that_closes_idle_streams_only_without_an_explicit_drain_time(
-    cluster, drain_time, label
-):
+def test_explicit_drain_time_disables_closing_idle_streams_of_an_on_demand_worker(cluster, drain_time, label):
     cluster.version = "0.8.0"
     cluster.errors["call claims"] = TryAgain("the agent is busy")
     with cluster.supervise(None, command=["serve"], idle="90s", restart=True, drain_time=drain_time):
@@ -225,7 +223,7 @@ def test_idle_option_is_rejected_with_two_workers_a_start_function_or_an_invalid
         pass
 
 
-def test_without_idle_the_count_is_required(cluster):
+def test_supervise_requires_a_worker_count_unless_an_idle_timeout_is_given(cluster):
     with pytest.raises(TypeError, match="count"), supervise("web", command=["serve"]):
         pass
 

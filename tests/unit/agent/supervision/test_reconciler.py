@@ -16,13 +16,13 @@ from shoal.agent.supervision.core.values import (
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 
-def test_missing_workers_are_started_once_on_the_nodes_with_fewest_workers():
+def test_supervisor_launches_new_workers_on_the_nodes_with_the_fewest_workers():
     scene = Scene(3, worker("a1"))
     assert scene.run(60) == ["start b", "start c"]
     assert scene.said("starts a worker on b (1 of 3 running)")
 
 
-def test_node_gets_a_second_start_only_after_its_first_worker_appears():
+def test_supervisor_launches_one_worker_at_a_time_on_each_node():
     scene = Scene(4, free="ab")
     assert scene.run() == ["start a", "start b"]
     scene.workers = [worker("b1", "starting")]
@@ -36,7 +36,7 @@ def test_healthy_workers_on_the_same_node_are_not_rebalanced():
 
 
 @pytest.mark.parametrize("lived", [1, 60])
-def test_a_worker_that_exits_is_replaced_at_once_also_on_its_node(lived):
+def test_exited_worker_is_replaced_at_once_on_the_same_node(lived):
     scene = Scene(2, worker("a1"), worker("b1"), free="ab")
     scene.run(lived)
     del scene.workers[0]
@@ -53,7 +53,7 @@ def test_suspect_worker_is_replaced_only_after_its_node_is_declared_dead():
     assert scene.said("a1 on a is gone: its node is dead")
 
 
-def test_a_draining_worker_is_stopped_when_enough_others_have_been_ready_for_2_s():
+def test_draining_worker_is_stopped_2_s_after_its_replacement_is_ready():
     scene = Scene(2, worker("a1", "draining"), worker("b1"), free="bc")
     assert scene.run() == ["start c"]
     scene.workers.append(worker("c1", "starting"))
@@ -63,13 +63,13 @@ def test_a_draining_worker_is_stopped_when_enough_others_have_been_ready_for_2_s
     assert scene.run() == ["end a1"]
 
 
-def test_without_capacity_a_draining_worker_runs_on_and_that_is_logged_once():
+def test_draining_worker_keeps_running_when_no_node_can_take_its_replacement():
     scene = Scene(1, worker("a1", "draining"), free="")
     assert scene.run(100) == []
     assert scene.said("has room for only 0 of 1 worker: no GPU is free; so a1 on a must run on") == 1
 
 
-def test_failed_start_is_retried_on_another_node_at_once():
+def test_failed_worker_launch_is_retried_on_another_node_at_once():
     scene = Scene(1, free="ab")
     assert scene.run() == ["start a"]
     scene.told(scene.core.handle_start_failure(1, StartFailure("no such file"), scene.now))
@@ -97,18 +97,18 @@ def test_worker_that_crashes_soon_after_each_start_is_restarted_with_backoff():
     assert 5 < starts < 10
 
 
-def test_a_worker_that_is_not_ready_in_time_is_stopped_and_another_node_is_tried():
+def test_worker_that_is_not_ready_in_time_is_replaced_on_another_node():
     scene = Scene(1, worker("a1", "starting"), start_timeout_s=20)
     assert scene.run(20) == []
     assert scene.run(0.5) == ["end a1", "start b"]
 
 
-def test_start_that_yields_no_worker_within_the_timeout_is_retried_on_another_node():
+def test_worker_launch_that_times_out_is_retried_on_another_node():
     scene = Scene(1, start_timeout_s=20)
     assert scene.run(30) == ["start a", "withdraw 1", "start b"]
 
 
-def test_start_on_a_node_that_dies_is_retried_elsewhere_at_once():
+def test_worker_launch_is_retried_elsewhere_at_once_when_its_node_dies():
     scene = Scene(1)
     scene.run()
     assert scene.core.nodes_with_launching_or_lost_worker([]) == {"a"}
@@ -116,7 +116,7 @@ def test_start_on_a_node_that_dies_is_retried_elsewhere_at_once():
     assert scene.run() == ["withdraw 1", "start b"]
 
 
-def test_full_cluster_gets_one_queued_start_at_a_time_until_the_count_is_reached():
+def test_supervisor_queues_one_worker_launch_at_a_time_on_a_full_cluster():
     scene = Scene(2, free="", is_busy=True)
     assert scene.run(1000) == ["start None"]
     assert scene.said("has room for only 0 of 2") == 1
@@ -126,7 +126,7 @@ def test_full_cluster_gets_one_queued_start_at_a_time_until_the_count_is_reached
     assert scene.run() == ["withdraw 2"]
 
 
-def test_a_start_is_withdrawn_when_a_lost_worker_returns():
+def test_replacement_launch_is_cancelled_when_the_lost_worker_returns():
     scene = Scene(1)
     scene.run()
     scene.workers = [worker("z1")]
@@ -134,7 +134,7 @@ def test_a_start_is_withdrawn_when_a_lost_worker_returns():
     assert scene.said("cancels the start on a: it is no longer needed")
 
 
-def test_a_standby_takes_over_when_the_active_supervisor_is_gone():
+def test_standby_supervisor_becomes_active_when_the_active_supervisor_is_gone():
     me = supervisor("me", 2)
     scene = Scene(3, worker("a1"), worker("b1"), supervisors=[me, supervisor("z", 1)])
     assert scene.run(5) == []
@@ -143,7 +143,7 @@ def test_a_standby_takes_over_when_the_active_supervisor_is_gone():
     assert scene.said("stands by: the supervisor on z is active") == scene.said("the active supervisor is gone") == 1
 
 
-def test_standby_starts_a_worker_after_30_s_of_too_few_workers_with_none_starting():
+def test_standby_supervisor_launches_a_worker_after_30_s_with_too_few_workers():
     scene = Scene(3, worker("a1"), worker("b1", "starting"), supervisors=[supervisor("me", 2), supervisor("z", 1)])
     assert scene.run(100) == []
     scene.workers[1] = worker("b1")
@@ -156,7 +156,7 @@ def test_standby_starts_a_worker_after_30_s_of_too_few_workers_with_none_startin
 
 
 @pytest.mark.parametrize("count", [1, 5])
-def test_standby_with_a_different_count_only_logs_that_the_active_count_applies(count):
+def test_standby_supervisor_defers_to_the_worker_count_of_the_active_supervisor(count):
     supervisors = [supervisor("me", 2, count), supervisor("z", 1, 2)]
     scene = Scene(count, worker("a1"), worker("b1"), supervisors=supervisors)
     assert scene.run(200) == []
@@ -178,20 +178,20 @@ def test_choice_of_surplus_workers_to_stop_does_not_depend_on_list_order():
     assert Scene(1, worker("a2"), worker("a1")).run(3) == ["end a2"]
 
 
-def test_replaced_actor_that_returns_is_the_first_surplus_worker_stopped():
+def test_scale_down_first_stops_an_actor_that_returned_after_being_replaced():
     others = worker("a1", started=1), worker("a2", started=2), worker("c2", started=8)
     returned, successor = worker("c1", started=3), worker("b1", started=9, follows="d:7 c:3")
     for shuffled in permutations([*others, returned, successor]):
         assert Scene(4, *shuffled).run(3) == ["end c1"]
 
 
-def test_unready_successor_or_malformed_follows_label_does_not_displace_the_old_actor():
+def test_old_actor_is_kept_unless_a_ready_actor_names_it_as_its_predecessor():
     assert Scene(1, worker("c1"), worker("b1", "starting", started=9, follows="c:1")).run(3) == ["end b1"]
     for stamp in ("c", "c:", "c:x", 7, True):
         assert Scene(1, worker("c1"), worker("b1", started=9, follows=stamp)).run(3) == ["end b1"]
 
 
-def test_surplus_is_stopped_in_order_of_replaced_actors_then_newest_minority_partition_actors():
+def test_scale_down_stops_replaced_actors_before_actors_from_a_minority_partition():
     assert Scene(1, worker("c1", follows="minority"), worker("b1", started=9)).run(3) == ["end c1"]
     old, successor = worker("a1", started=2, follows="minority"), worker("a2", started=9, follows="c:1")
     assert Scene(2, old, successor, worker("c1")).run(3) == ["end c1"]
@@ -205,7 +205,7 @@ def test_newest_surplus_worker_is_stopped_if_a_supervisor_older_than_0_8_runs(la
     assert scene.run(3) == [f"end {ended}"]
 
 
-def test_nothing_is_stopped_while_a_worker_is_suspect():
+def test_supervisor_stops_no_worker_while_any_worker_is_suspect():
     scene = Scene(1, worker("a1"), worker("b1"), worker("c1", "suspect"), worker("d1", "draining"))
     assert scene.run(100) == []
     scene.workers[2] = worker("c1")
@@ -217,7 +217,7 @@ def test_stop_request_is_repeated_for_a_worker_that_keeps_running():
     assert scene.run(15) == ["end b1", "end b1"]
 
 
-def test_surplus_worker_that_missed_its_stop_request_is_kept_once_it_is_needed():
+def test_worker_that_missed_its_stop_request_is_kept_when_it_is_needed_again():
     scene = Scene(1, worker("a1"), worker("b1"), free="")
     assert scene.run(3) == ["end b1"]
     del scene.workers[0]
@@ -225,13 +225,13 @@ def test_surplus_worker_that_missed_its_stop_request_is_kept_once_it_is_needed()
     assert scene.core.ready_workers(scene.now) == (worker("b1"),)
 
 
-def test_pending_starts_are_not_cancelled_while_the_agent_is_unreachable():
+def test_pending_worker_launches_are_not_cancelled_while_the_agent_is_unreachable():
     scene = Scene(1)
     scene.run()
     assert scene.told(scene.core.handle_view_unavailable("no agent")) == scene.run(5) == []
 
 
-def test_isolated_standby_starts_local_workers_and_stops_the_surplus_after_the_partition_heals():
+def test_isolated_standby_supervisor_runs_local_workers_until_the_partition_heals():
     scene = Scene(1, worker("b1", "suspect"), free="ca", supervisors=[supervisor("a", 2, 1), supervisor("b", 1, 1)])
     scene.supervisors[0] = scene.supervisors[0]._replace(instance="me")
     scene.isolated_on = "a"
@@ -243,7 +243,7 @@ def test_isolated_standby_starts_local_workers_and_stops_the_surplus_after_the_p
     assert scene.run(3) == ["end a1", "end a2"]
 
 
-def test_unresponsive_worker_is_stopped_only_after_a_replacement_on_free_capacity_is_ready():
+def test_unresponsive_worker_is_stopped_only_after_its_replacement_is_ready():
     assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_timeout_s=30).run(100) == []
     scene = Scene(1, sick("a1", "silent"))
     assert scene.run(20) == []
@@ -282,14 +282,14 @@ def test_node_whose_workers_repeatedly_exit_early_is_deprioritized_despite_sprea
     assert starts == ["start a", "start b"]
 
 
-def test_fixed_port_prevents_a_start_on_a_node_with_a_running_or_draining_worker():
+def test_service_with_a_fixed_port_skips_nodes_that_already_have_a_worker():
     scene = Scene(3, worker("a1"), free="abc", one_per_node=True)
     scene.vacating = ["c"]
     assert scene.run(60) == ["start b"]
 
 
 @pytest.mark.parametrize("has_port", [False, True])
-def test_a_lack_of_capacity_names_the_fixed_port(has_port):
+def test_no_capacity_warning_mentions_the_fixed_port_of_the_service(has_port):
     scene = Scene(2, worker("a1"), free="", one_per_node=has_port)
     scene.run(60)
     assert (scene.said("has room for only 1 of 2"), scene.said("with a fixed port")) == (1, has_port)
@@ -304,7 +304,7 @@ def test_update_stops_an_old_worker_only_after_the_new_worker_is_stable():
     assert scene.said("revision 1 is healthy") == 1
 
 
-def test_update_without_capacity_is_aborted_if_the_capacity_it_freed_stays_unused():
+def test_update_is_aborted_if_no_new_worker_replaces_the_stopped_old_worker():
     scene = Scene(2, worker("a1"), worker("b1"), free="", is_busy=True, revision=NEW)
     assert scene.run(5) == ["start None", "end b1"]
     scene.workers, scene.vacating = [worker("a1")], ["b"]
@@ -314,7 +314,7 @@ def test_update_without_capacity_is_aborted_if_the_capacity_it_freed_stays_unuse
     assert scene.said("revision 1 has failed") == 1
 
 
-def test_update_stops_the_only_worker_only_if_the_new_command_fits_a_busy_node():
+def test_update_does_not_stop_the_last_worker_if_the_new_command_fits_no_node():
     scene = Scene(1, worker("a1"), free="", revision=NEW)
     assert scene.run(300) == []
     scene.is_busy = True
@@ -337,7 +337,7 @@ def test_update_with_an_unchanged_command_replaces_workers_only_with_restart():
     assert Scene(1, new("a1"), revision=revision_for_update(service, view, restart=True)).run(60) == ["start a"]
 
 
-def test_update_reuses_the_revision_number_of_an_identical_service_but_not_an_aborted_number():
+def test_update_with_an_unchanged_command_and_count_keeps_the_revision_number():
     view = ServiceView([], [supervisor("a", 1, revision=4, digest="x")])
     assert revision_for_update(ServiceSpec("w", 3, "x"), view, restart=False) == Revision(4, "x")
     assert revision_for_update(ServiceSpec("w", 2, "x"), view, restart=False).number == 5
@@ -351,7 +351,7 @@ def test_changed_command_without_the_update_flag_only_logs_a_warning():
     assert scene.said("add --update") == 1
 
 
-def test_outdated_supervisor_starts_missing_workers_only_when_it_is_the_last_supervisor():
+def test_outdated_supervisor_launches_workers_only_when_no_other_supervisor_is_left():
     others = [supervisor("me", 1), supervisor("z", 2, 2, revision=1, digest="new")]
     scene = Scene(3, new("a1"), supervisors=others, digest="old")
     assert scene.run(100) == []
@@ -362,7 +362,7 @@ def test_outdated_supervisor_starts_missing_workers_only_when_it_is_the_last_sup
 
 
 @pytest.mark.parametrize(("failing", "ends"), [("a", []), ("d", ["end b1"])])
-def test_update_stops_no_more_old_workers_while_new_workers_fail_on_a_freed_node(failing, ends):
+def test_update_keeps_the_remaining_old_workers_while_new_workers_keep_failing(failing, ends):
     old = worker("a1", started=2), worker("b1")
     scene = Scene(2, *old, new("c1"), free=failing, is_busy=True, revision=NEW, digest="new")
     assert "end a1" in scene.run(13)
@@ -413,7 +413,7 @@ def test_supervisor_adopts_a_higher_revision_with_the_same_command_and_count(cou
     assert (scene.said("outdated"), scene.core.role.revision.number) == (warnings, number)
 
 
-def test_a_late_or_overdue_worker_is_not_stopped_while_another_is_suspect():
+def test_unhealthy_worker_is_not_stopped_while_another_worker_is_suspect():
     others = worker("a1", "starting"), sick("b1", "overdue"), worker("c1")
     scene = Scene(4, *others, worker("d1", "suspect"), free="", start_timeout_s=20)
     assert scene.run(60) == []
@@ -484,7 +484,7 @@ def test_supervisor_does_not_stop_a_worker_that_still_responds_to_health_checks(
     assert Scene(1, row, start_timeout_s=5).run(40) == []
 
 
-def test_start_timeout_restarts_when_a_ready_worker_becomes_unready():
+def test_startup_timeout_begins_again_when_a_ready_worker_becomes_unready():
     scene = Scene(1, worker("a1"), start_timeout_s=20)
     scene.run(30)
     scene.workers = [worker("a1", "starting")]
@@ -501,7 +501,7 @@ def test_ready_workers_excludes_starting_suspect_and_faulty_workers():
     )
 
 
-def test_service_name_shared_with_other_users_is_warned_about_once():
+def test_supervisor_warns_once_when_other_users_use_the_same_service_name():
     scene = Scene(1, worker("a1"))
     scene.other_users = ("bob", "cy")
     scene.run(2)
@@ -521,7 +521,7 @@ def test_stop_request_is_repeated_after_10_s_and_the_expected_exit_is_not_logged
 
 
 @pytest.mark.parametrize(("state", "counts_after"), [("ready", 9.75), ("suspect", None), ("starting", None)])
-def test_worker_that_missed_its_stop_request_counts_again_only_if_it_is_ready(state, counts_after):
+def test_worker_that_missed_its_stop_request_is_kept_only_if_it_is_ready(state, counts_after):
     scene = Scene(1, worker("a1"), worker("b1"), free="c")
     scene.until("end b1")
     assert scene.show(worker("b1", state), seconds=9.75) == ["start c"]
@@ -536,7 +536,7 @@ def test_surplus_worker_is_stopped_only_after_2_s_of_uninterrupted_surplus():
     assert scene.until("end b1") == 2.5
 
 
-def test_supervisor_on_an_isolated_node_cancels_remote_starts_and_logs_why():
+def test_isolated_supervisor_cancels_worker_launches_on_other_nodes():
     scene = Scene(3, worker("c1"), free="ab")
     assert scene.run() == ["start a", "start b"]
     scene.isolated_on, scene.lines = "a", []
@@ -550,7 +550,7 @@ def test_supervisor_on_an_isolated_node_cancels_remote_starts_and_logs_why():
     ]
 
 
-def test_queued_start_is_resubmitted_when_the_node_becomes_isolated_or_reconnects():
+def test_queued_worker_launch_is_resubmitted_when_the_node_loses_or_regains_its_peers():
     scene = Scene(1, free="", is_busy=True)
     assert scene.run() == ["start None"]
     scene.isolated_on = "a"
@@ -561,14 +561,14 @@ def test_queued_start_is_resubmitted_when_the_node_becomes_isolated_or_reconnect
     assert scene.said("cancels the queued start: it is no longer needed") == 2
 
 
-def test_a_queued_start_gets_2_s_to_take_capacity_that_has_become_free():
+def test_supervisor_gives_a_queued_launch_2_s_to_take_newly_free_capacity():
     scene = Scene(1, free="", is_busy=True)
     scene.run()
     scene.free = "a"
     assert scene.until("start a") == 0.75 + 2, "a search each second"
 
 
-def test_a_lack_of_capacity_is_logged_after_2_s_and_again_when_it_has_changed_or_returned():
+def test_no_capacity_warning_is_repeated_only_when_the_shortage_changes():
     scene = Scene(3, worker("a1"), free="")
     scene.run(2)
     assert scene.warnings == []
@@ -578,7 +578,7 @@ def test_a_lack_of_capacity_is_logged_after_2_s_and_again_when_it_has_changed_or
     assert scene.warnings == [f"has room for only {placed} of 3 workers: no GPU is free" for placed in (1, 2, 2)]
 
 
-def test_lack_of_capacity_is_not_logged_during_a_pending_start_or_node_backoff():
+def test_no_capacity_warning_is_suppressed_during_a_worker_launch_or_a_backoff():
     scene = Scene(2, free="a")
     scene.run()
     scene.free = ""
@@ -592,7 +592,7 @@ def test_lack_of_capacity_is_not_logged_during_a_pending_start_or_node_backoff()
     assert scene.said("has room") == 0
 
 
-def test_a_queued_start_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
+def test_queued_worker_launch_excludes_nodes_where_the_fixed_port_is_in_use():
     scene = Scene(2, free="", is_busy=True, one_per_node=True)
     assert scene.run() == ["start None"]
     scene.vacating = ["a"]

@@ -49,7 +49,7 @@ def test_worker_on_a_small_gpu_moves_to_a_fast_gpu_that_has_been_free_for_30_s(o
 
 
 @pytest.mark.parametrize(("workers", "orders"), [("a1 c1", []), ("a1 c1 c2", ["start a"]), ("a1 d1", ["start a"])])
-def test_worker_stays_on_a_small_apu_but_not_on_integrated_graphics_to_keep_the_spread(workers, orders):
+def test_worker_stays_on_a_small_apu_if_moving_would_put_all_workers_on_one_node(workers, orders):
     lab = Lab(len(workers.split()), *map(worker, workers.split()), free="a")
     assert (lab.run(40), bool(lab.label(REMARK))) == (orders, bool(orders))
 
@@ -81,7 +81,7 @@ def test_worker_that_cannot_leave_a_small_gpu_gets_a_restart_hint_naming_the_fre
     assert (lab.run(6), lab.label(REMARK)) == ([], None)
 
 
-def test_fast_gpu_stays_free_for_an_idle_on_demand_service_while_its_supervisor_restarts():
+def test_fast_gpu_stays_free_for_an_idle_service_while_its_supervisor_restarts():
     lab = Lab(1, worker("d1"), free="a", fast={"sleeping_service": "chat"})
     assert lab.run(60) == []
     lab.fast = {}
@@ -93,7 +93,7 @@ def test_fast_gpu_stays_free_for_an_idle_on_demand_service_while_its_supervisor_
 
 
 @pytest.mark.parametrize(("workers", "own", "sleeper"), [(0, {}, "web"), (1, {}, ""), (0, {"idle_limit_s": 5}, "")])
-def test_only_always_on_services_leave_a_fast_gpu_free_for_an_idle_on_demand_service(cluster, workers, own, sleeper):
+def test_always_on_service_leaves_a_fast_gpu_free_for_an_idle_on_demand_service(cluster, workers, own, sleeper):
     cluster.add_node("b", way="one_gpu")
     cluster.add_supervisor("a", {"shoal.idle": 60, "count": workers})
     assert (
@@ -115,7 +115,7 @@ def test_gpu_speed_does_not_affect_which_actor_survives_a_partition(how, kept, l
 
 
 @pytest.mark.parametrize("free", ["c", "d", ""])
-def test_update_waits_10_s_after_the_drain_for_the_fast_gpu_before_using_a_small_gpu(free):
+def test_update_falls_back_to_a_small_gpu_after_waiting_10_s_for_the_fast_gpu(free):
     lab = updating(1, worker("a1"), free=free)
     assert lab.run(4) == ["start None", "end a1"]
     assert lab.starts[0].search.needs_fast_gpu
@@ -131,14 +131,14 @@ def test_update_uses_a_small_gpu_without_downtime_if_no_fast_gpu_fits(fast):
     assert updating(1, worker("a1"), free="c", fast=fast).run(1) == ["start c"]
 
 
-def test_update_falls_back_to_a_small_gpu_when_the_queued_start_fails():
+def test_update_falls_back_to_a_small_gpu_when_the_launch_on_a_fast_gpu_fails():
     lab = updating(1, worker("a1"), free="c")
     assert lab.run(1) == ["start None"]
     lab.fail(1)
     assert lab.run(5) == ["start c"]
 
 
-def test_start_failure_before_small_gpus_existed_does_not_lift_the_fast_gpu_requirement():
+def test_update_still_needs_a_fast_gpu_after_a_launch_failed_in_a_cluster_without_small_gpus():
     lab = updating(1, worker("a1"), free="")
     lab.has_small_gpus = False
     assert (lab.run(1), lab.label("shoal.awaits_fast_gpu")) == (["start None"], None)
@@ -148,7 +148,7 @@ def test_start_failure_before_small_gpus_existed_does_not_lift_the_fast_gpu_requ
     assert lab.starts[-1].search.needs_fast_gpu
 
 
-def test_start_failure_after_the_old_worker_stopped_does_not_lift_the_fast_gpu_requirement():
+def test_update_still_needs_a_fast_gpu_when_a_launch_fails_after_the_old_worker_stopped():
     lab = updating(1, worker("a1"), free="c")
     assert lab.run(4) == ["start None", "end a1"]
     lab.vacating = ("a",)
@@ -159,17 +159,17 @@ def test_start_failure_after_the_old_worker_stopped_does_not_lift_the_fast_gpu_r
 
 
 @pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])
-def test_service_prefers_fast_gpus_for_a_model_but_not_for_a_workload_class_alone(cluster, task, prefers):
+def test_service_prefers_fast_gpus_only_if_it_names_a_model(cluster, task, prefers):
     assert bool(CapacityFinder(cluster, {"task": task}).gpu_classifier.fast_gpu_requirement) is prefers
 
 
-def test_update_with_a_higher_count_starts_on_the_small_gpu_before_stopping_the_old_worker():
+def test_update_that_scales_up_uses_a_small_gpu_before_stopping_the_old_worker():
     lab = updating(2, worker("a1"), free="d")
     assert lab.run(5) == ["start d"]
     assert lab.show(worker("a1"), new("d1"), seconds=15) == ["withdraw 1", "start None", "end a1"]
 
 
-def test_standby_does_not_count_workers_stopped_by_an_update_as_node_failures():
+def test_standby_supervisor_does_not_count_workers_stopped_by_an_update_as_failures():
     me = supervisor("me", 1, 1)
     lab = Lab(1, free="ac", supervisors=[me, supervisor("b", 2, 1, revision=1, digest="new", trial=True)])
     for instance in ("a1", "a2"):
@@ -179,7 +179,7 @@ def test_standby_does_not_count_workers_stopped_by_an_update_as_node_failures():
     assert lab.run(1) == ["start a"]
 
 
-def test_a_standby_waits_longer_while_an_update_awaits_a_fast_gpu():
+def test_standby_supervisor_waits_10_minutes_while_an_update_waits_for_a_fast_gpu():
     acting = updating(1, worker("a1"), free="c")
     acting.run(1)
     waits = supervisor("b", 1, 1, awaits_fast_gpu=acting.label("shoal.awaits_fast_gpu"))

@@ -59,7 +59,7 @@ def test_unrelated_worker_does_not_cancel_a_queued_job_that_publishes_the_servic
 
 
 @pytest.mark.parametrize(("then", "calls"), [("waits", 1), ("is refused", 2), ("returns", 2), ("keeps its claim", 2)])
-def test_unrelated_worker_does_not_cancel_a_start_that_is_waiting_for_a_reservation(cluster, clock, then, calls):
+def test_unrelated_new_worker_does_not_cancel_a_launch_that_waits_for_resources(cluster, clock, then, calls):
     def start(node, **_):
         nodes.append(node)
         reserving = PendingReservation({"wait_s": True}, None)
@@ -80,7 +80,7 @@ def test_unrelated_worker_does_not_cancel_a_start_that_is_waiting_for_a_reservat
     assert nodes == [None] * calls
 
 
-def test_starts_with_the_same_claim_id_on_two_nodes_are_tracked_separately(cluster, clock):
+def test_launches_with_the_same_claim_id_on_two_nodes_are_tracked_separately(cluster, clock):
     def start(node, **_):
         record_claims_for_supervisor([{"claim_id": "actor", "node_id": f"id-{node}"}])
         clock.sleep(1)
@@ -94,7 +94,7 @@ def test_starts_with_the_same_claim_id_on_two_nodes_are_tracked_separately(clust
         cluster.await_line("the start on b has failed: MemoryError", 10)
 
 
-def test_worker_using_a_claim_of_an_earlier_start_completes_the_pending_start(cluster, clock):
+def test_worker_may_use_a_claim_that_an_earlier_launch_acquired(cluster, clock):
     def start(**_):
         if not pool:
             pool.extend(["first", "second", "third"])
@@ -109,7 +109,7 @@ def test_worker_using_a_claim_of_an_earlier_start_completes_the_pending_start(cl
     assert [line for line in lines if "cancels" in line] == []
 
 
-def test_exited_worker_is_replaced_although_a_helper_still_holds_the_claim_of_its_start(cluster, clock, monkeypatch):
+def test_exited_worker_is_replaced_although_its_helper_process_still_holds_a_claim(cluster, clock, monkeypatch):
     def start(node, **_):
         record_claims_for_supervisor([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
         workers.append(cluster.add_worker(node))
@@ -125,7 +125,7 @@ def test_exited_worker_is_replaced_although_a_helper_still_holds_the_claim_of_it
 
 
 @pytest.mark.parametrize("claim_ids", [("first", "second"), ("actor", "actor")])
-def test_queued_start_completes_when_another_agent_on_the_machine_granted_the_claim(
+def test_queued_launch_succeeds_when_another_agent_on_the_machine_grants_the_claim(
     cluster, clock, monkeypatch, claim_ids
 ):
     def start(**_):
@@ -148,7 +148,7 @@ def test_queued_start_completes_when_another_agent_on_the_machine_granted_the_cl
         assert clock.wait(lambda: len(cluster.instances()) == 2, 20)
 
 
-def test_reappearing_worker_does_not_complete_another_start_loading_on_its_node(cluster, clock, monkeypatch):
+def test_reappearing_worker_is_not_mistaken_for_an_actor_that_is_still_loading(cluster, clock, monkeypatch):
     def start(node, **_):
         nodes.append(node)
         record_claims_for_supervisor(
@@ -170,7 +170,7 @@ def test_reappearing_worker_does_not_complete_another_start_loading_on_its_node(
     assert nodes == ["a", "a"]
 
 
-def test_reappearing_worker_cancels_the_start_of_its_replacement(cluster, clock):
+def test_reappearing_worker_cancels_the_launch_of_its_replacement(cluster, clock):
     def start(**_):
         if not cluster.rows and not away:  # the later actors are slow, and will claim for themselves
             record_claims_for_supervisor([{"claim_id": "first", "node_id": "id-a"}])
@@ -196,7 +196,7 @@ def on_demand(cluster, clock, jobs):
 
 
 @pytest.mark.usefixtures("on_demand")
-def test_failed_load_of_a_cancelled_start_excludes_its_node_despite_a_later_pending_start(cluster, clock, jobs):
+def test_node_is_excluded_when_a_cancelled_launch_later_fails_on_it(cluster, clock, jobs):
     grant(jobs[0], "a")
     other = cluster.add_worker("b", "starting", jobs[0].batch.spec.terms.labels)
     clock.sleep(1)
@@ -222,7 +222,7 @@ def test_failed_load_does_not_stop_another_starting_worker_on_the_same_node(clus
     assert (cluster.instances(), len(jobs)) == ([other], 1)
 
 
-def test_aborted_update_shows_the_log_of_the_hanging_worker_and_not_of_a_later_job(cluster, clock, jobs):
+def test_aborted_update_shows_the_log_of_the_worker_that_hung(cluster, clock, jobs):
     with cluster.supervise(3, command=["serve"], restart=True, start_time=20) as supervisor:
         assert clock.wait(lambda: len(jobs) == 2, 5)
         run(cluster, jobs[0], "a", "starting")

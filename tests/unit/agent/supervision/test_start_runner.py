@@ -16,6 +16,6 @@ from shoal.agent.supervision.start_runner import run_start_function
         (AgentClosed("has ended"), StartFailure("has ended", is_refusal=True)),
     ],
 )
-def test_start_error_is_unwrapped_from_nested_exception_groups(error, failure):
+def test_worker_launch_error_is_unwrapped_from_nested_exception_groups(error, failure):
     start = Mock(side_effect=ExceptionGroup("outer", [ExceptionGroup("inner", [error]), KeyError()]))
     assert contextvars.copy_context().run(run_start_function, start, Mock(), has_node=True, is_running=bool) == failure

@@ -92,9 +92,7 @@ def orphaned(cluster, clock):
         ("suspect", {}, 90),
     ],
 )
-def test_replacement_waits_for_lease_plus_grace_if_the_old_machine_is_up_without_its_agent(
-    cluster, state, options, seconds
-):
+def test_replacement_waits_for_lease_and_grace_period_when_only_the_old_agent_is_down(cluster, state, options, seconds):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True, **options):
         stop_agent(cluster, state)
@@ -104,7 +102,7 @@ def test_replacement_waits_for_lease_plus_grace_if_the_old_machine_is_up_without
 
 
 @pytest.mark.parametrize(("grace", "seconds"), [(5, 65), ("polite", 90)])
-def test_grace_bound_in_a_partial_start_function_sets_the_wait_for_the_old_worker(cluster, grace, seconds):
+def test_wait_for_the_old_worker_uses_the_grace_period_bound_by_functools_partial(cluster, grace, seconds):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True, start=partial(cluster.start, grace=grace)):
         stop_agent(cluster)
@@ -141,19 +139,19 @@ def test_single_failed_probe_does_not_end_the_wait_for_the_old_worker(orphaned, 
     assert_start_after(63, orphaned)
 
 
-def test_replacement_starts_when_the_old_node_is_forgotten_but_not_when_it_is_merely_unknown(orphaned):
+def test_replacement_launches_once_the_old_workers_node_is_removed_from_the_cluster(orphaned):
     del orphaned.nodes["b"]
     orphaned.after(30, lambda: orphaned.status_of_agent.update(forgotten=["id-b"]))
     assert_start_after(30, orphaned)
 
 
-def test_replacement_waits_for_the_claim_reported_by_an_agent_that_comes_back(orphaned, clock):
+def test_replacement_waits_for_the_old_claim_when_the_old_agent_comes_back(orphaned, clock):
     orphaned.errors.clear()
     orphaned.nodes["b"].state, orphaned.holding["b1"] = "alive", ("b", clock.now + 100)
     assert_start_after(100, orphaned)
 
 
-def test_a_worker_that_exits_with_its_embedded_agent_is_not_awaited(cluster, clock):
+def test_replacement_launches_at_once_when_a_worker_exits_with_its_embedded_agent(cluster, clock):
     cluster.nodes["b"].ends_with_agent = [cluster.add_worker("b")]
     with cluster.supervise(stop_first=True):
         stop_agent(cluster)
@@ -173,7 +171,7 @@ def test_machine_counts_as_up_if_its_port_accepts_or_refuses_connections(monkeyp
         assert not is_machine_up(address)
 
 
-def test_a_new_supervisor_waits_for_a_worker_that_it_has_never_seen(cluster):
+def test_new_supervisor_waits_for_a_worker_that_was_already_stopping(cluster):
     cluster.add_worker("a")
     cancel(cluster)
     with cluster.supervise(stop_first=True):
@@ -181,7 +179,7 @@ def test_a_new_supervisor_waits_for_a_worker_that_it_has_never_seen(cluster):
 
 
 @pytest.mark.parametrize(("takes_over", "seconds"), [(True, 50), (False, 80)])
-def test_standby_without_stop_first_honours_stop_first_of_the_active_supervisor(cluster, clock, takes_over, seconds):
+def test_standby_supervisor_inherits_the_rule_that_workers_must_not_overlap(cluster, clock, takes_over, seconds):
     cluster.add_worker("a")
     cluster.add_supervisor("b", {"count": 1, "shoal.revision": 0, "shoal.stop_first": True})
     with cluster.supervise():
@@ -193,7 +191,7 @@ def test_standby_without_stop_first_honours_stop_first_of_the_active_supervisor(
 
 
 @pytest.mark.parametrize("old", RETIRING)
-def test_stop_first_stops_a_worker_only_when_there_is_capacity_for_its_replacement(old):
+def test_old_worker_is_stopped_only_when_there_is_capacity_for_its_replacement(old):
     scene = Scene(1, old, free="", is_busy=True, stop_first=True)
     assert (scene.run(60), scene.said("must run on")) == ([], 1)
     scene.free = "b"
@@ -201,7 +199,7 @@ def test_stop_first_stops_a_worker_only_when_there_is_capacity_for_its_replaceme
     assert scene.show() == ["start b"]
 
 
-def test_stop_first_stops_the_next_worker_only_after_the_previous_replacement_is_ready():
+def test_next_worker_is_stopped_only_after_the_previous_replacement_is_ready():
     first, second = worker("a2", "draining"), worker("a1", "draining")
     scene = Scene(2, first, second, free="b", stop_first=True)
     assert scene.run(8) == ["end a2"]
@@ -219,13 +217,13 @@ def test_stop_first_stops_the_next_worker_only_after_the_previous_replacement_is
         (supervisor("b", 9, 1, version="0.9.0"), None),
     ],
 )
-def test_other_supervisor_that_would_ignore_stop_first_is_warned_about_once(other, words):
+def test_supervisor_warns_once_about_a_peer_that_would_let_workers_overlap(other, words):
     scene = Scene(1, worker("a1"), supervisors=[supervisor("me", 5, 1, stop_first=True), other], stop_first=True)
     scene.run(5)
     assert [words in line for line in scene.warnings] == ([True] if words else [])
 
 
-def test_a_request_for_an_on_demand_worker_waits_for_the_old_claim():
+def test_on_demand_worker_launches_only_after_the_previous_workers_claim_ends():
     scene = Scene(1, stop_first=True, idle_seconds=60)
     scene.demand = {"has_held_requests": True, "lingering_claims": [WorkerClaim("a1", "a", "a")]}
     assert scene.run(30) == []

@@ -14,19 +14,19 @@ def full(cluster):
     return cluster
 
 
-def test_grace_is_passed_to_the_start_function_but_not_to_the_capacity_search(cluster):
+def test_grace_period_is_passed_to_the_launch_callback_but_not_to_the_capacity_search(cluster):
     with cluster.supervise(gpus=1, grace="1m") as supervisor:
         supervisor.wait()
     assert cluster.starts[0]["grace"] == "1m"
     assert not any("grace" in asked for asked in cluster.arguments_of("call explain"))
 
 
-def test_a_wrong_grace_is_refused_before_any_start(cluster):
+def test_supervise_rejects_a_negative_grace_period(cluster):
     with pytest.raises(BadArgument, match="argument grace: "), cluster.supervise(grace=-1):
         pass
 
 
-def test_the_successor_of_a_cancelled_actor_starts_on_its_node_when_it_has_stopped(full, clock):
+def test_cancelled_actor_is_replaced_on_the_same_node_once_it_has_stopped(full, clock):
     with full.supervise() as supervisor:
         supervisor.wait()
         clock.sleep(11)
@@ -39,7 +39,7 @@ def test_the_successor_of_a_cancelled_actor_starts_on_its_node_when_it_has_stopp
     assert not any("warning" in line for line in full.lines)
 
 
-def test_update_does_not_queue_a_start_while_the_old_worker_is_slowly_stopping(full):
+def test_update_does_not_queue_a_replacement_while_the_old_worker_is_still_stopping(full):
     def start(node, **more):
         if node is None:
             assert not full.holding, "it is called without a node during the stop"
@@ -54,7 +54,7 @@ def test_update_does_not_queue_a_start_while_the_old_worker_is_slowly_stopping(f
     assert not any("during the stop" in line for line in full.lines)
 
 
-def test_the_successor_of_a_cancelled_job_takes_its_place_in_the_wait_queue_at_once(full, clock):
+def test_replacement_for_a_cancelled_job_joins_the_wait_queue_at_once(full, clock):
     full.stop_reason = None
     with full.supervise() as supervisor:
         supervisor.wait()

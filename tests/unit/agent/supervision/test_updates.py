@@ -54,14 +54,14 @@ def test_the_progress_of_an_update_is_logged_at_each_step():
     assert [line for line in scene.lines if "revision" in line] == [*progress, "the update to revision 1 is done"]
 
 
-def test_canary_revision_counts_as_updating_until_its_own_worker_is_stable():
+def test_update_stays_in_progress_until_its_canary_worker_is_stable():
     scene = Scene(1, worker("a1"), free="", revision=NEW, digest="new")
     scene.run(11)
     scene.show(seconds=1)
     assert (scene.core.is_updating(scene.now), scene.label("shoal.trial")) == (True, True)
 
 
-def test_unlabelled_worker_is_attributed_to_the_pending_start_on_its_node():
+def test_unlabelled_worker_is_attributed_to_the_pending_launch_on_its_node():
     scene = Scene(1, worker("a1"), free="b", revision=NEW, digest="new")
     scene.run()
     assert scene.show(worker("a1"), worker("b1", started=2), seconds=13) == ["withdraw 1", "end a1"]
@@ -75,7 +75,7 @@ def test_update_starts_no_worker_while_any_worker_is_suspect():
     assert Scene(2, worker("a1"), worker("b1", "suspect"), revision=NEW).run(30) == []
 
 
-def test_update_stops_an_old_worker_for_capacity_after_2_s_unless_a_worker_is_draining():
+def test_update_on_a_full_cluster_stops_an_old_worker_after_2_s():
     scene = full(2, worker("a1"), worker("b1"))
     assert scene.until("end b1") == 2
     assert (scene.lines[-1], scene.warnings) == (
@@ -96,11 +96,11 @@ def test_update_stops_an_old_worker_only_on_a_node_where_the_new_command_fits():
 
 
 @pytest.mark.parametrize(("row", "seconds"), [(worker("a1"), 180), (sick("a1", "failing"), 2)])
-def test_update_below_the_count_waits_3_minutes_before_stopping_a_healthy_old_worker(row, seconds):
+def test_update_with_too_few_workers_waits_3_minutes_before_stopping_a_healthy_worker(row, seconds):
     assert full(2, row).until("end a1") == seconds
 
 
-def test_canary_is_aborted_when_freed_capacity_stays_unused_for_a_minute():
+def test_update_is_aborted_when_no_canary_starts_within_a_minute_of_freeing_capacity():
     scene = full(2, worker("a1"), worker("b1"))
     scene.until("end b1")
     assert scene.show(worker("a1"), seconds=59.75) == []
@@ -110,7 +110,7 @@ def test_canary_is_aborted_when_freed_capacity_stays_unused_for_a_minute():
 
 
 @pytest.mark.parametrize("rows", [[worker("a1"), new("b2", "starting")], [worker("a1", "suspect")]])
-def test_canary_is_not_aborted_for_unused_capacity_while_a_worker_is_starting_or_suspect(rows):
+def test_canary_timeout_does_not_apply_while_a_worker_is_starting_or_suspect(rows):
     scene = full(2, worker("a1"), worker("b1"))
     scene.until("end b1")
     scene.show(*rows, seconds=70)
@@ -131,7 +131,7 @@ def test_update_stays_in_progress_while_the_stopped_old_worker_has_no_replacemen
     assert scene.warnings[0] == "has no room for a second worker, so callers will wait until the new one is ready"
 
 
-def test_update_superseded_by_a_newer_revision_ends_without_being_logged_as_done():
+def test_superseded_update_is_not_logged_as_done():
     scene = Scene(1, worker("a1"), free="", revision=PROVEN, digest="new")
     scene.run(3)
     assert scene.warnings == ["the update is waiting for free capacity: no GPU is free"]
@@ -148,18 +148,18 @@ def test_update_superseded_by_a_newer_revision_ends_without_being_logged_as_done
 
 
 @pytest.mark.parametrize(("state", "ends"), [("ready", []), ("starting", ["end b1"])])
-def test_ready_worker_of_a_superseded_update_displaces_an_old_worker_only_once_stable(state, ends):
+def test_worker_of_a_superseded_update_replaces_an_old_worker_only_once_it_is_stable(state, ends):
     scene = Scene(1, worker("a1"), new("b1", state), free="", revision=Revision(2, "x", is_canary=True))
     assert scene.run(10) == ends
     assert ("end a1" in scene.run(2.25)) == (not ends)
 
 
-def test_surplus_during_an_update_stops_the_starting_new_worker_and_keeps_the_ready_one():
+def test_scale_down_during_an_update_stops_the_new_worker_that_is_still_starting():
     scene = Scene(1, worker("a1"), new("b1", "starting"), new("c1"), revision=NEW, digest="new")
     assert scene.run(5) == ["end b1"]
 
 
-def test_surplus_among_revisions_with_the_same_command_is_chosen_to_keep_the_spread():
+def test_scale_down_keeps_workers_spread_when_revisions_have_the_same_command():
     rows = worker("a1", revision=2, digest="new"), worker("a2", started=2, revision=2, digest="new"), new("b1")
     assert Scene(2, *rows, revision=Revision(2, "new"), digest="new").run(3) == ["end a2"]
 
@@ -171,7 +171,7 @@ def test_workers_of_an_aborted_revision_are_replaced_without_the_update_flag():
 
 
 @pytest.mark.parametrize(("digest", "trial", "number"), [("new", False, 4), ("new", True, 0), ("old", False, 0)])
-def test_supervisor_with_the_same_command_adopts_a_stable_revision_without_the_update_flag(digest, trial, number):
+def test_supervisor_adopts_a_stable_revision_that_has_the_same_command(digest, trial, number):
     others = [supervisor("z", 1, 1, revision=4, digest="new", trial=trial)]
     scene = Scene(1, new("a1"), supervisors=others, digest=digest)
     scene.run()
@@ -193,7 +193,7 @@ def test_running_supervisor_adopts_the_count_of_an_update_with_the_same_command(
     assert (scene.label("shoal.revision"), scene.label("count")) == (1, kept)
 
 
-def test_updated_count_persists_after_the_updater_exits_even_with_a_reused_revision_number():
+def test_updated_worker_count_persists_after_the_updating_supervisor_exits():
     me = supervisor("me", 1, 4, revision=1, digest="new")
     scene = Scene(4, free="", revision=PROVEN, digest="new")
     for count in (2, 3):  # an update that starts no worker leaves no trace of its number
@@ -217,7 +217,7 @@ def test_supervisor_that_adopts_an_update_does_not_log_that_the_updater_is_gone(
     assert scene.lines[-1] == f"keeps {4 if restart else 2} workers running"
 
 
-def test_outdated_active_supervisor_publishes_the_count_of_the_latest_stable_revision():
+def test_outdated_supervisor_publishes_the_worker_count_of_the_latest_stable_revision():
     others = [
         supervisor("y", 1, 2, revision=1, digest="new"),
         supervisor("z", 2, 5, revision=2, digest="x", trial=True),
@@ -234,13 +234,13 @@ def standby(*rows, count=2, **more):
     return Scene(count, *rows, supervisors=[supervisor("me", 2, count), supervisor("z", 1, count, **labels)], **more)
 
 
-def test_standby_stops_a_surplus_worker_after_30_s():
+def test_standby_supervisor_stops_a_surplus_worker_after_30_s():
     scene = standby(worker("a1"), worker("b1"), worker("c1"))
     assert scene.until("end c1") == 32
     assert (scene.said("steps in: there have been too many workers for 30 s"), scene.warnings) == (1, [])
 
 
-def test_standby_that_has_intervened_keeps_reconciling_until_the_service_converges():
+def test_standby_supervisor_that_intervenes_continues_until_the_service_converges():
     scene = standby(worker("a1"), free="b")
     scene.run(31)
     scene.show(worker("a1"), worker("b1", "starting"))
@@ -250,7 +250,7 @@ def test_standby_that_has_intervened_keeps_reconciling_until_the_service_converg
 
 
 @pytest.mark.parametrize("pause", ["blind", "loading"])
-def test_standbys_30_s_timer_restarts_after_an_agent_outage_or_a_starting_worker(pause):
+def test_standby_supervisors_30_s_delay_restarts_after_an_interruption(pause):
     scene = standby(free="b")
     scene.run(20)
     if pause == "blind":
@@ -261,12 +261,12 @@ def test_standbys_30_s_timer_restarts_after_an_agent_outage_or_a_starting_worker
 
 
 @pytest.mark.parametrize(("rows", "revision"), [([], NEW), ([worker("a1")], PROVEN)])
-def test_standby_does_not_intervene_during_an_update(rows, revision):
+def test_standby_supervisor_does_not_intervene_during_an_update(rows, revision):
     scene = standby(*rows, revision=revision, digest="new")
     assert (scene.run(70), scene.said("rolling update to")) == ([], 0)
 
 
-def test_count_or_command_mismatch_is_logged_as_a_warning_but_a_takeover_is_not():
+def test_standby_supervisor_warns_when_its_count_or_command_differs():
     scene = Scene(1, worker("a1", digest="old"), digest="new", supervisors=[supervisor("z", 1, 2)], free="")
     scene.run()
     counts = "its count of 2 applies instead of 1; add --update to change the count"
@@ -315,7 +315,7 @@ def test_update_warns_about_a_standby_with_an_old_command_once_the_revision_is_s
         (None, False, ", or if this is a new command, add --update"),
     ],
 )
-def test_a_standby_with_an_old_command_is_not_advised_to_undo_the_update(revision, was_first, more):
+def test_outdated_standby_supervisor_is_not_advised_to_undo_the_update(revision, was_first, more):
     me = supervisor("me", 1, 1, revision=revision.number if revision else 0, digest="old")
     both = [me, supervisor("c", 1, 1, digest="older"), supervisor("z", 2, 1, revision=2, digest="new")]
     scene = Scene(1, supervisors=[me] if was_first else both, revision=revision, digest="old")
@@ -327,7 +327,7 @@ def test_a_standby_with_an_old_command_is_not_advised_to_undo_the_update(revisio
 
 
 @pytest.mark.parametrize(("standby", "stopped"), [("0.9.0", "c1"), ("0.8.0", "a1")])
-def test_outdated_actor_is_stopped_before_a_busy_new_actor_if_no_supervisor_predates_0_9(standby, stopped):
+def test_update_stops_the_old_actor_rather_than_a_busy_new_actor_since_release_0_9(standby, stopped):
     both = [supervisor("me", 1, 2, revision=1, digest="new", version="0.9.0"), supervisor("d", 2, 2, version=standby)]
     scene = Scene(2, new("a1"), worker("c1"), free="b", revision=NEW, digest="new", supervisors=both)
     scene.until("start b")

@@ -20,7 +20,7 @@ def read(line, **environ):
         "ollama run --keepalive 1h --think m why",
     ],
 )
-def test_the_engine_is_found_behind_variables_and_wrappers(line):
+def test_vllm_command_is_recognized_behind_variable_assignments_and_wrappers(line):
     assert read(line).model == "m"
 
 

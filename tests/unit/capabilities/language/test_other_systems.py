@@ -93,7 +93,7 @@ def test_impossible_label_value_gets_a_warning_that_suggests_the_right_value(tex
     assert [str(found) for found in review(parse_requirement(text), [NODE])] == [warning]
 
 
-def test_a_selector_knows_the_labels_that_discovery_sets_on_nodes_of_kubernetes():
+def test_selector_translates_kubernetes_node_feature_discovery_labels():
     text = "nvidia.com/gpu.count>1,nvidia.com/gpu.present=true,feature.node.kubernetes.io/cpu-cpuid.AVX2=true"
     assert str(parse_selector(text)) == "gpu_nvidia, gpu_count>=2, gpu_nvidia=true, cpu_feature_avx2=true"
 

@@ -31,7 +31,7 @@ from shoal.capabilities.requirement.terms import Equals, HasLabel, LacksLabel, M
         ("in in (a),notin", [OneOf("in", ["a"]), HasLabel("notin")]),
     ],
 )  # fmt: skip
-def test_a_selector_means_what_kubernetes_means_by_it(text, terms):
+def test_label_selector_is_parsed_with_kubernetes_semantics(text, terms):
     requirement = parse_selector(text)
     assert requirement == PlacementRequirement(terms)
     assert parse_requirement(str(requirement)) == requirement
@@ -66,7 +66,7 @@ def test_negated_selector_matches_a_node_without_the_label():
         ("a=b" * 1_000_000, 1, "the terms of a selector are key"),
     ],
 )  # fmt: skip
-def test_an_error_of_a_selector_has_a_place_and_a_hint(text, column, hint):
+def test_selector_syntax_error_gives_the_column_and_a_hint(text, column, hint):
     with pytest.raises(RequirementSyntaxError) as refused:
         parse_selector(text)
     assert refused.value.column == column

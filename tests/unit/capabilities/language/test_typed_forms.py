@@ -77,7 +77,7 @@ def test_capitalized_false_matches_both_the_boolean_and_the_string(stored):
 
 
 @pytest.mark.parametrize("stored", ["False", "no", "false  # since May"])
-def test_truth_test_on_a_string_label_such_as_no_warns_that_it_counts_as_true(stored):
+def test_review_warns_that_a_label_with_the_string_no_counts_as_true(stored):
     (warning,) = review(parse_requirement("spot"), [NodeCapabilities({"spot": stored})])
     assert "counts as true" in warning.text
 
@@ -85,7 +85,7 @@ def test_truth_test_on_a_string_label_such_as_no_warns_that_it_counts_as_true(st
 @pytest.mark.parametrize(
     ("value", "meant"), [("A100", "*A100*"), ("a100", "*A100*"), ("H100", None), ('"NVIDIA A100 80GB"', None)]
 )
-def test_a_part_of_a_product_name_gets_the_pattern_as_a_hint(value, meant):
+def test_partial_gpu_name_gets_a_hint_with_a_wildcard_pattern(value, meant):
     warnings = review(parse_requirement(f"gpu_name={value}"), [NodeCapabilities({"gpu_name": "NVIDIA A100 80GB"})])
     assert [warning.nearest for warning in warnings] == ([f"gpu_name={meant}"] if meant else [])
 

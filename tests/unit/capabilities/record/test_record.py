@@ -17,7 +17,7 @@ def test_labels_are_sorted_and_read_only():
         record.labels = {}
 
 
-def test_the_given_mapping_is_copied():
+def test_record_is_unaffected_by_later_changes_to_its_input_dict():
     given = {"a": 1}
     record = NodeCapabilities(given)
     given["a"] = 2

@@ -18,7 +18,7 @@ from shoal.capabilities.values.speeds import NodeGpu
         ("(gpu[]*2 | a)", "(gpu[!mig]*2 | a, gpu[!mig])"),
     ],
 )
-def test_with_gpu_condition_narrows_each_gpu_term_or_adds_one_if_none_exists(text, narrowed):
+def test_with_gpu_condition_adds_the_condition_to_every_gpu_term(text, narrowed):
     assert gpu_constraints.with_gpu_condition(parse_requirement(text), IsFalse("mig")) == parse_requirement(narrowed)
 
 
@@ -79,7 +79,7 @@ def test_requirement_that_mentions_gpus_does_not_always_need_a_gpu(text, is_gpu_
         ({"vendor": "amd", "unified": True}, {"gpu_compute_units": 24}, NodeGpu.FAST),
     ],
 )
-def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device, labels, expected):
+def test_fast_gpu_requirement_matches_exactly_the_nodes_classified_as_fast(device, labels, expected):
     node = NodeCapabilities(labels, [DeviceGroup(**{"kind": "gpu", **device})])
     assert best_gpu_class(node) is expected
     assert node.satisfies(gpu_constraints.with_fast_gpu(PlacementRequirement())) is (expected is NodeGpu.FAST)

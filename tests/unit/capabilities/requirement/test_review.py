@@ -44,7 +44,7 @@ def warnings(text):
         ),
     ],
 )
-def test_a_warning_says_what_the_term_means_and_what_to_write(text, warning):
+def test_warning_for_a_suspicious_term_explains_it_and_suggests_a_correction(text, warning):
     assert warnings(text) == [warning]
 
 
@@ -62,7 +62,7 @@ def test_a_warning_says_what_the_term_means_and_what_to_write(text, warning):
         "node.id=" + "a" * 32,
     ],
 )
-def test_a_sound_term_gets_no_warning(text):
+def test_correct_requirement_term_gets_no_warning(text):
     assert warnings(text) == []
 
 

@@ -173,7 +173,7 @@ def test_version_key_orders_pre_releases_before_releases(rising):
     assert all(low < high for low, high in itertools.pairwise(keys))
 
 
-def test_versions_that_differ_in_writing_only_are_equal():
+def test_different_spellings_of_one_version_compare_equal():
     for left, right in [
         ("5.15", "v5.15.0"),
         ("1.0-rc.1", "1.0rc1"),
@@ -270,7 +270,7 @@ def test_one_of_removes_duplicate_values():
         lambda: Devices("gpu", same=5),
     ],
 )
-def test_illegal_arguments_are_refused(make):
+def test_term_constructors_reject_invalid_keys_and_values(make):
     with pytest.raises(ValueRefused):
         make()
 
@@ -287,7 +287,7 @@ def test_illegal_arguments_are_refused(make):
         (lambda: Devices("gpu", where=[AnyOf([[IsTrue("region")]])]), "the fields are vendor, model"),
     ],
 )
-def test_illegal_structure_is_refused(make, message):
+def test_structurally_invalid_term_raises_requirement_error(make, message):
     with pytest.raises(RequirementError, match=message.replace("?", r"\?")):
         make()
 

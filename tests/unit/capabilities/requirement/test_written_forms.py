@@ -42,7 +42,7 @@ def test_term_converts_between_its_text_form_and_its_wire_list(text, listed):
         (["devices", "gpu", 1, [], ["model"]], "requirement[0].same:"),
     ],
 )
-def test_a_wrong_list_is_refused_with_the_place_of_the_mistake(listed, error):
+def test_malformed_wire_list_is_rejected_with_the_index_of_the_error(listed, error):
     with pytest.raises(RequirementError) as refused:
         PlacementRequirement.from_wire([listed])
     assert error in str(refused.value)
@@ -97,6 +97,6 @@ def test_model_terms_as_keys_rewrites_model_terms_but_not_runtime_terms():
 
 
 @pytest.mark.parametrize("term", [["equals", "model", "()"], ["glob", "model", "()"]])
-def test_a_card_model_without_letters_or_digits_stays_as_it_was_written(term):
+def test_gpu_model_of_only_punctuation_round_trips_unchanged(term):
     listed = [["devices", "gpu", 1, [term], None]]
     assert PlacementRequirement.from_wire(listed).to_wire() == listed

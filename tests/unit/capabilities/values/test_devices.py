@@ -68,7 +68,7 @@ def test_group_devices_merges_equal_devices_regardless_of_input_order():
         ("gpu[same(numa)]", False),
     ],
 )
-def test_devices_are_not_shared_between_terms(text, expected):
+def test_one_device_cannot_satisfy_two_requirement_terms(text, expected):
     requirement = parse_requirement(text)
     assert MIXED.satisfies(requirement) is expected
     assert (requirement.check(MIXED) == ()) is expected

@@ -24,7 +24,7 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 
-def test_a_sigterm_right_after_the_fork_ends_the_child_and_the_parent_keeps_its_handler():
+def test_sigterm_right_after_fork_kills_the_child_despite_the_parents_handler():
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=PATIENCE)
     assert printed.split() == [str(-signal.SIGTERM), "handled"]
 
@@ -32,7 +32,7 @@ def test_a_sigterm_right_after_the_fork_ends_the_child_and_the_parent_keeps_its_
 @pytest.mark.parametrize(
     ("platform", "exit_code", "is_polled"), [("darwin", None, False), ("darwin", 0, True), ("linux", 0, False)]
 )
-def test_orphans_are_polled_only_outside_linux_and_after_the_command_has_exited(platform, exit_code, is_polled):
+def test_orphan_processes_are_polled_only_on_macos_after_the_command_exits(platform, exit_code, is_polled):
     command = RunningCommand.__new__(RunningCommand)
     command.exit_code = exit_code
     with pytest.MonkeyPatch.context() as patch:

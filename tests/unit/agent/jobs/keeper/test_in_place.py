@@ -77,7 +77,7 @@ def test_overwriting_a_running_shell_script_does_not_change_the_commands_it_runs
         pytest.param(lambda path: path.write_text(path.read_text() + "echo more\n"), id="edited"),
     ],
 )
-def test_saved_script_copy_runs_if_the_original_is_missing_changed_or_not_executable(run, meanwhile):
+def test_job_runs_the_saved_copy_of_its_script_when_the_original_is_changed_or_gone(run, meanwhile):
     assert run("/bin/sh", 'echo "${0##*/}"', meanwhile) == ["a.script"]
 
 

@@ -93,7 +93,7 @@ def test_job_that_is_already_large_at_its_first_measurement_keeps_the_default_oo
     assert node.score("sudden") == USUAL
 
 
-def test_oom_score_on_a_full_node_returns_to_default_after_ten_minutes_without_growth(node):
+def test_oom_score_returns_to_default_after_ten_minutes_without_memory_growth(node):
     node.outside = 80
     node.start("job", 10)
     node.resize("job", 10.1, 10, seconds=295)
@@ -105,7 +105,7 @@ def test_oom_score_on_a_full_node_returns_to_default_after_ten_minutes_without_g
 
 
 @pytest.mark.parametrize(("claim", "sizes"), [(0, (10, 10.3, 10.6, 10.9)), (0, (15, 1, 1, 15)), (5, (10, 10, 10))])
-def test_oom_score_stays_high_for_a_slow_leak_a_repeated_peak_or_an_exceeded_claim(node, claim, sizes):
+def test_job_that_keeps_growing_or_exceeds_its_memory_claim_keeps_a_high_oom_score(node, claim, sizes):
     node.outside = 80
     node.start("job", claim=claim)
     node.resize("job", *sizes, seconds=400)
@@ -221,7 +221,7 @@ def test_job_memory_is_measured_rarely_until_its_size_changes():
     assert times == [2, 4, 44, 50, 52, 92]
 
 
-def test_a_large_job_is_measured_whenever_a_third_of_the_available_memory_has_gone():
+def test_large_job_is_measured_again_when_free_memory_drops_by_a_third():
     times = measurements(lambda now: 92_000 - 1000 * now, cpu_s=2, seconds=92)
     assert times[:3] == [2, 32, 52]
     assert times[-1] > 91

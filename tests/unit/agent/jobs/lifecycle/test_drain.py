@@ -24,7 +24,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
         pytest.param({"is_opaque": True}, 60, False, id="on a Mac, kept alive"),
     ],
 )
-def test_connection_counts_as_having_a_request_in_flight_unless_it_is_idle(facts, idle_s, counts):
+def test_server_connection_is_classified_as_busy_or_idle_from_its_last_traffic(facts, idle_s, counts):
     assert has_request_in_flight(sockets.ServedConnection(peer_port=1, **facts), idle_s) == counts
 
 

@@ -18,7 +18,7 @@ def test_each_port_of_the_range_is_tried_once(last):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
-def test_no_job_gets_the_port_of_a_worker_that_does_not_listen_yet():
+def test_port_assigned_to_one_job_is_unavailable_to_other_jobs_until_released():
     port = (first := JobPorts(LAUNCH)).hold_port(0)
     second = JobPorts(LAUNCH, (port, port))
     with pytest.raises(TryAgain, match=rf"claims.ports \({port}-{port}\) are in use on alpha"):

@@ -25,7 +25,7 @@ OTHERS = "the GPUs of others"
         *("podman run image", "sudo docker run image", "echo docker run"),
     ],
 )
-def test_only_an_attached_docker_run_gets_a_label_and_no_other_word_changes(line):
+def test_foreground_docker_run_command_gets_a_label_with_the_claim_id(line):
     given = line.replace("@", "").encode().split()
     assert JobContainers("id", given, {}).arguments == line.replace("@", "--label=shoal.claim=id").encode().split()
 
@@ -93,7 +93,7 @@ def test_detached_container_in_a_batch_job_gives_a_warning_only_if_it_uses_gpus(
     assert "remove -d" in composed(f"docker run -d --gpus all {PASSED} image").warnings[0]
 
 
-def test_python_api_gets_only_the_container_warning_about_gpus_all(composed):
+def test_python_api_omits_docker_warnings_except_for_the_gpus_all_flag(composed):
     made = composed("docker run --gpus all image\ndocker run --gpus 1 -d -p 80:80 image\n", publish="chat")
     assert (len(made.warnings), made.python_warnings) == (5, made.warnings[:1])
     made = composed("docker run --init -u $(id | cut -c5-8) --gpus all image\n")

@@ -95,7 +95,7 @@ def test_inference_server_command_with_suitable_gpu_options_gives_no_warning(job
         {"rules": {"anti_affinity": {"label": "rack"}}, "strategy": "strict_pack"},
     ],
 )
-def test_multi_node_sbatch_script_without_strict_spread_warns_only_on_the_command_line(tmp_path, options):
+def test_cli_warns_that_a_multi_node_sbatch_job_may_run_on_a_single_node(tmp_path, options):
     (tmp_path / "job").write_text("#!/bin/bash\n#SBATCH --nodes=2\n")
     made = build_submission(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
     assert made.warnings == ["./job asks for 2 nodes, but its copies may share a node; use --strategy strict_spread"]
@@ -113,7 +113,7 @@ def test_multi_node_sbatch_script_without_strict_spread_warns_only_on_the_comman
         "python -m torch.distributed.run --standalone train.py",
     ],
 )
-def test_distributed_job_whose_launcher_would_train_each_copy_separately_gives_a_warning(job, text):
+def test_distributed_job_gets_a_warning_if_its_replicas_would_train_independently(job, text):
     assert "each copy trains alone" in job(text, copies=2, distributed=True)[1]
     assert job(text, copies=2)[1] == job(text, distributed=True)[1] == ""
 
@@ -154,7 +154,7 @@ def test_distributed_job_whose_copies_train_together_gives_no_warning(job, text)
         ("echo torchrun --nproc-per-node 2 train.py", {}, None),
     ],
 )
-def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command, options, threads):
+def test_torchrun_job_gets_an_omp_num_threads_hint_that_divides_cpus_among_ranks(command, options, threads):
     options = {"cpus": 8, "gpus": 4, "env": {"PATH": os.defpath}} | options
     made = build_submission(Cluster(), JobOptions(command=["env", *command.split()], **options))
     shares = [hint.rpartition(", set ")[2] for hint in thread_oversubscription_hints(made.batch.spec)]
@@ -162,7 +162,7 @@ def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command
     assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
 
 
-def test_warning_that_copies_train_separately_is_omitted_from_python_warnings():
+def test_python_api_omits_the_warning_that_replicas_train_independently():
     made = build_submission(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
     assert (len(made.warnings), made.python_warnings) == (1, [])
 

@@ -11,7 +11,7 @@ from shoal.agent.jobs.system.process_entry import ProcessEntry
 
 
 @pytest.mark.parametrize(("system", "family"), [("linux", {-1, -2, -3}), ("darwin", {-1, -2, -4, -5})])
-def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monkeypatch, system, family):
+def test_job_process_list_includes_orphans_found_by_environment_only_on_macos(monkeypatch, system, family):
     orphan = ProcessEntry(parent=0, group=0, born=7, cpu_s=0, is_zombie=False)
     everyone = {
         -1: orphan._replace(parent=os.getpid()),

@@ -33,7 +33,7 @@ def available_gib(claims):
     return claims.accounting.stock.pools["memory"].available / GIB
 
 
-async def test_claimed_memory_in_use_is_subtracted_only_once_even_after_a_restart(machine_with, tmp_path):
+async def test_available_memory_does_not_double_count_memory_that_is_claimed_and_in_use(machine_with, tmp_path):
     machine, state = machine_with(0, {"ram_mb": 64 * GIB}), StateDirectory(tmp_path / "state")
     machine.free_mb = 54 * GIB
     claims = ClaimManager(state, Clock(), machine)
@@ -102,7 +102,7 @@ async def test_first_usage_change_is_published_at_once_and_later_changes_are_coa
     assert sent == [(0, 1), (pytest.approx(publish_interval_seconds(senders)), 3)]
 
 
-def test_memory_used_by_another_agents_job_on_the_same_machine_is_subtracted_only_once(machine_with):
+def test_available_memory_does_not_double_count_a_job_of_another_local_agent(machine_with):
     machine = machine_with(0, {"ram_mb": 64 * GIB})
     machine.free_mb = 24 * GIB
     claims = ClaimManager(None, Clock(), machine)

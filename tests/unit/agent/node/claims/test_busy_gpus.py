@@ -84,14 +84,14 @@ def states(*steps):
     return [state(gpu, now, claims, accounting) for now, gpu, *claims in steps]
 
 
-def test_gpu_stays_busy_during_a_short_idle_period_but_is_free_once_the_process_exits():
+def test_gpu_stays_busy_while_its_process_pauses_briefly():
     pause = (0, WORKS), (1000, RESTS), (999 + PAUSE_SECONDS, RESTS)
     assert states(*pause, (1200, WORKS), (1300, RESTS)) == ["busy"] * 5
     assert states(*pause, (1000 + PAUSE_SECONDS, RESTS))[-1] == "free"
     assert states(*pause[:2], (1001, device(LARGE, 95)))[-1] == "free"
 
 
-def test_gpu_load_just_after_a_claim_ends_is_not_attributed_to_an_idle_process():
+def test_gpu_load_just_after_a_claim_ends_does_not_mark_the_gpu_as_busy():
     ended = (0, RESTS), (1, WORKS, JOB), (100, WORKS)
     assert states(*ended, (105, RESTS), (200, RESTS)) == ["free", "claimed", "free", "free", "free"]
     assert states(*ended, (100 + SETTLE_SECONDS, WORKS))[-1] == "busy"
@@ -116,7 +116,7 @@ async def test_gpu_is_published_as_idle_after_the_timeout_without_a_new_measurem
     assert told == [True, False]
 
 
-def test_only_gpu_of_a_node_is_listed_as_faulty_when_it_is_lost():
+def test_node_lists_its_only_gpu_as_faulty_when_the_gpu_is_lost():
     accounting, lost = (
         ResourceAccounting(CapacitySettings()),
         GpuDevice(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True),

@@ -187,7 +187,7 @@ async def test_release_on_a_full_disk_is_stored_once_there_is_space(claims, disk
     await disk.until(lambda: disk.stored == ())
 
 
-async def test_grant_rolled_back_after_a_cancel_is_removed_from_disk(claims, disk, nursery):
+async def test_claim_is_removed_from_disk_when_its_request_is_cancelled_mid_write(claims, disk, nursery):
     """A write already included this grant when its caller was cancelled."""
     nursery.start_soon(claims.run)
     disk.turn = threading.Semaphore(0)
@@ -207,7 +207,7 @@ async def test_grant_rolled_back_after_a_cancel_is_removed_from_disk(claims, dis
     assert [claim.claim_id for claim in claims.ledger] == ["a", "b"]
 
 
-async def test_renewal_extends_a_claim_which_expires_once_renewals_stop(machine, nursery, autojump_clock):
+async def test_claim_expires_once_its_renewals_stop(machine, nursery, autojump_clock):
     claims = SingleClaims(None, Clock(lambda: 1e9, trio.current_time), machine)
     nursery.start_soon(claims.run)
     ended = trio.Event()
@@ -286,7 +286,7 @@ async def begin(nursery, call, *args):
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_a_repeated_claim_holds_its_gpu_although_the_first_request_is_cancelled(claims, slow_disk):
+async def test_retried_claim_request_keeps_its_gpu_when_the_original_request_is_cancelled(claims, slow_disk):
     async with slow_disk() as others, trio.open_nursery() as killed:
         await begin(killed, claims.one, asked(any_gpus=1))
         await begin(others, claims.one, asked(any_gpus=1))

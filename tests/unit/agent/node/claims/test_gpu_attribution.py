@@ -41,14 +41,14 @@ A, B = share(1, 36_000), share(2, 36_000)
 
 
 @pytest.mark.parametrize("is_still_listed", [True, False])
-def test_gpu_memory_of_an_ended_job_counts_as_unclaimed_only_until_it_is_freed(is_still_listed):
+def test_gpu_memory_left_by_an_ended_job_counts_as_external_use_until_freed(is_still_listed):
     card, short, long = Card(), process(1, 35_000, below=A), process(2, 35_000, below=B)
     assert card.see([A, B], short, long) == 0
     assert (card.see([B], short, long) if is_still_listed else card.see([B], long, unlisted=35_000)) >= 34_000
     assert card.see([B], long) == 0
 
 
-def test_gpu_memory_of_another_users_process_counts_as_unclaimed_while_it_runs():
+def test_gpu_memory_of_another_users_process_counts_as_external_use():
     card, colleague, job = Card(), process(7, 5000, BOB), process(1, 20_000, below=A)
     assert [card.see([], colleague), card.see([A], colleague, job), card.see([A], job)] == [5000, 5000, 0]
     assert card.see([A], job, process(8, 9000, BOB)) == 9000
@@ -63,29 +63,29 @@ def test_gpu_memory_beyond_a_jobs_claim_is_not_charged_to_another_claim():
 
 
 @pytest.mark.parametrize(("uid", "peak"), [(0, 30_000), (None, 30_000), (OLLAMA, None)])
-def test_gpu_memory_of_a_container_or_daemon_is_covered_only_by_an_earlier_claim(uid, peak):
+def test_gpu_memory_of_a_daemon_is_charged_only_to_a_claim_older_than_the_daemon(uid, peak):
     card = Card()
     card.see([A])
     assert (card.see([A], process(9, 30_000, uid)), card.owners.peak_mb(A)) == (0, peak)
     assert card.see([B], process(9, 30_000, uid)) == 30_000
 
 
-def test_gpu_memory_of_a_graphics_only_process_counts_as_unclaimed():
+def test_gpu_memory_of_a_graphics_only_process_is_not_charged_to_a_claim():
     assert Card().see([A], process(9, 500, computes=False)) == 500
 
 
-def test_gpu_memory_of_another_user_stays_unclaimed_after_an_agent_restart():
+def test_gpu_memory_of_another_user_still_counts_as_external_use_after_an_agent_restart():
     assert Card(foreign_mb=5000).see([A], process(7, 5000, BOB), process(1, 20_000)) == 5000
 
 
 @pytest.mark.parametrize("listed", [(), (process(1, None, below=A),)])
 @pytest.mark.parametrize(("before", "used"), [(0, 30_000), (0, 50_000), (5000, 30_000), (5000, 2000), (5000, 0)])
-def test_unclaimed_gpu_memory_is_estimated_from_totals_when_process_sizes_are_unknown(listed, before, used):
+def test_external_gpu_memory_use_is_estimated_when_per_process_sizes_are_unknown(listed, before, used):
     assert Card(before).see([A], *listed, unlisted=used) == unclaimed_use_mb(used, 36_000, before)
 
 
 @pytest.mark.parametrize("gpus", [[1], []], ids=["another GPU", "no GPU"])
-def test_memory_on_a_gpu_that_a_job_was_not_given_is_charged_to_that_job(gpus):
+def test_job_is_charged_for_memory_that_it_uses_on_an_unassigned_gpu(gpus):
     card, victim, stray = Card(), attrs.evolve(A, adopted_by=ANN), attrs.evolve(B, gpus=gpus)
     for mb in (20_000, 9000):
         assert card.see([victim], process(2, mb, below=stray), elsewhere=[stray]) == mb
@@ -103,7 +103,7 @@ def test_job_is_not_charged_for_graphics_or_for_a_gpu_that_its_user_claimed_manu
 
 
 @pytest.mark.parametrize(("is_own", "desktop_mb"), [(True, 1700), (False, 0)])
-def test_under_wsl_desktop_gpu_memory_is_remembered_while_a_claimed_process_runs(is_own, desktop_mb):
+def test_desktop_gpu_memory_under_wsl_keeps_its_last_value_while_a_job_runs(is_own, desktop_mb):
     """Otherwise the GPU would look busy even after an eviction."""
     owners, claims = GpuMemoryAttribution(), [A] if is_own else []
     owners.record_claiming_process(A, 100)

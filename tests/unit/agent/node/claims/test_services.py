@@ -100,14 +100,14 @@ async def test_gpu_of_a_crashed_worker_is_reserved_for_its_replacement(box, othe
     assert (await box.start(note="another note")).gpus == (0,)
 
 
-async def test_replacement_without_a_service_name_is_recognized_by_an_identical_request(box):
+async def test_unnamed_replacement_worker_gets_the_reserved_gpu_if_its_request_is_identical(box):
     await box.end(await box.serve(worker=""))
     with pytest.raises(ClaimDenied):
         await box.start(worker="", gpus=0.5)
     assert await box.start(worker="")
 
 
-async def test_reservation_for_a_crashed_workers_replacement_expires_after_seconds(box):
+async def test_gpu_reserved_for_replacing_a_crashed_worker_is_freed_after_a_timeout(box):
     await box.end(await box.serve())
     assert not box.after(KEEP_SECONDS - 1).wait().grantable
     assert box.after(1).wait().grantable
@@ -122,7 +122,7 @@ async def test_healthy_replacement_on_another_node_releases_the_reserved_gpu(box
     assert box.after(1).kept == kept
 
 
-async def test_gpus_of_workers_that_crash_together_stay_reserved_while_still_listed(machine_with):
+async def test_gpus_of_two_workers_that_crash_together_both_stay_reserved(machine_with):
     box = Box(machine_with(2))
     workers, box.supervisors = [await box.serve(), await box.serve()], [published(labels={"count": 2})]
     box.elsewhere = [published(claim_id=worker.claim_id) for worker in workers]
@@ -131,7 +131,7 @@ async def test_gpus_of_workers_that_crash_together_stay_reserved_while_still_lis
     assert box.kept == (0, 1)
 
 
-async def test_crashed_workers_gpu_is_not_reserved_if_only_another_user_has_a_supervisor(box):
+async def test_supervisor_of_another_user_does_not_reserve_a_crashed_workers_gpu(box):
     box.supervisors = [published("robert", labels={"count": 1})]
     await box.end(await box.serve())
     assert not box.kept
@@ -166,7 +166,7 @@ async def test_gpu_is_reserved_after_infrequent_crashes_but_not_in_a_crash_loop(
         assert bool(box.kept) == (crash < times)
 
 
-async def test_worker_restarts_do_not_keep_a_gpu_from_waiters_beyond_the_time_limit(box):
+async def test_restarting_a_worker_does_not_reserve_its_gpu_past_the_time_limit(box):
     worker = await box.serve(time_s=1000)
     box.wait()
     await box.after(600).end(worker, cancel=True)
@@ -175,7 +175,7 @@ async def test_worker_restarts_do_not_keep_a_gpu_from_waiters_beyond_the_time_li
     assert box.wait().grantable
 
 
-async def test_replacement_worker_cannot_take_an_extra_gpu_reserved_for_a_waiter(machine_with):
+async def test_replacement_worker_cannot_take_a_second_gpu_reserved_for_a_queued_request(machine_with):
     box = Box(machine_with(2))
     worker = await box.serve(time_s=1000)
     box.wait(gpus=2)
@@ -186,7 +186,7 @@ async def test_replacement_worker_cannot_take_an_extra_gpu_reserved_for_a_waiter
     assert box.kept == (1,)
 
 
-async def test_request_blocked_by_supervised_workers_names_them_and_reserves_no_gpu(machine_with):
+async def test_queued_request_reserves_no_gpu_while_workers_without_a_time_limit_block_it(machine_with):
     box = Box(machine_with(2))
     await box.serve()
     assert "supervised workers without a time limit: chat of ann" in box.wait(gpus=2).reason
@@ -208,7 +208,7 @@ async def test_gpu_on_which_a_service_failed_is_temporarily_chosen_last_for_that
 @pytest.mark.parametrize(
     ("life", "how", "next_gpu"), [(9, "crash", 1), (9, "cancel", 0), (999, "crash", 0), (999, "hang", 1)]
 )
-async def test_replacement_avoids_the_gpu_after_an_early_crash_or_a_hang(machine_with, life, how, next_gpu):
+async def test_replacement_worker_gets_another_gpu_after_an_early_crash_or_a_hang(machine_with, life, how, next_gpu):
     box = Box(machine_with(2))
     worker = await box.serve()
     if how == "hang":
@@ -294,7 +294,7 @@ async def test_reboot_reserves_no_gpu_for_a_time_limited_or_unsupervised_worker(
     assert stored_box.reboot().wait().grantable
 
 
-async def test_exited_worker_gets_no_reservation_from_an_agent_restart_or_a_later_reboot(stored_box):
+async def test_gpu_of_an_exited_worker_is_not_reserved_after_an_agent_restart(stored_box):
     box = stored_box
     worker = await box.serve()
     await box.look()

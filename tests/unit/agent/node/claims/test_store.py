@@ -131,7 +131,7 @@ async def test_missing_or_unusable_change_log_is_reported_as_lost_changes(start,
 
 
 @pytest.mark.parametrize("damaged", ["claims.json", "claims.changes"])
-async def test_a_loss_of_claims_pauses_grants_once_unless_the_machine_was_rebooted(state, machine_with, damaged):
+async def test_damaged_claims_file_pauses_new_grants_unless_the_machine_rebooted(state, machine_with, damaged):
     def start(wall, uptime, boot="boot"):
         return ClaimManager(state, Clock(lambda: wall, lambda: uptime, lambda: boot), machine_with(2))
 
@@ -176,9 +176,7 @@ async def test_change_log_is_discarded_without_a_warning_after_a_reboot(start, s
 
 
 @pytest.mark.parametrize(("then", "now", "kept"), [("1", "2", ""), ("1", "1", "ab"), ("", "1", "ab"), ("1", "", "ab")])
-async def test_claims_are_dropped_only_if_the_container_boot_id_is_known_to_have_changed(
-    start, monkeypatch, then, now, kept
-):
+async def test_claims_are_dropped_when_the_containers_boot_id_changes(start, monkeypatch, then, now, kept):
     monkeypatch.setenv("SYSTEM_BOOT_ID", then)
     await grant(start(), *"ab")
     monkeypatch.setenv("SYSTEM_BOOT_ID", now)
@@ -218,7 +216,7 @@ async def test_log_appends_move_to_a_thread_after_a_disk_stall(start, state, mon
     assert (in_file(state), ids(start())) == ("a", "bcd")
 
 
-async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatch):
+async def test_slow_write_caused_by_a_busy_cpu_is_not_treated_as_a_disk_stall(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
     monkeypatch.setattr(store, "_preemption_count", itertools.count().__next__)
     await grant(claims := start(), *"ab")

@@ -85,7 +85,7 @@ def test_key_rotations_complete_without_refusals_while_nodes_are_down_or_joining
         assert [why for node in cluster.nodes.values() for why in node.refused_documents.values()] == []
 
 
-def test_distributed_key_reaches_a_returning_node_although_it_began_in_a_key_file(cluster):
+def test_returning_node_receives_a_key_that_was_rotated_in_from_a_key_file(cluster):
     operator, new = Operator(cluster, Random(0)), b"\2" * 32
     cluster.states[3] = State.LEFT
     operator.start(1, FIRST, new)

@@ -54,7 +54,7 @@ def test_key_epoch_wraps_around_to_1_after_its_maximum():
 
 @pytest.mark.parametrize("start", [1, 1000, LAST - 3, LAST])
 @pytest.mark.parametrize("step", [MAX_EPOCH_STEP + 1, 10**6, EPOCH_LIMIT // 2 - 1])
-def test_an_epoch_far_ahead_is_refused(start, step):
+def test_key_update_is_refused_if_its_epoch_is_far_ahead(start, step):
     epoch = (start + step - 1) % LAST + 1
     assert judge_key_document(document(epoch), held(start), [OLD], []) is KeyDocumentVerdict.FAR
 
@@ -76,7 +76,7 @@ def test_an_epoch_far_ahead_is_refused(start, step):
         (LAST, [0], [0, 0, LAST, LAST], False),
     ],
 )
-def test_new_node_accepts_a_far_key_epoch_only_if_seeds_or_the_majority_confirm_it(epoch, seeds, members, follows):
+def test_new_node_accepts_a_high_key_epoch_only_if_its_peers_confirm_the_epoch(epoch, seeds, members, follows):
     witnesses = TrustedEpochTracker()
     for _ in range(CHECKS_TO_TRUST_EPOCH):
         witnesses.count_reported_epochs(dict(enumerate(seeds)), members)
@@ -100,7 +100,7 @@ def test_key_document_fails_verification_if_a_field_changed_or_the_signing_key_i
         )
 
 
-def test_unsigned_key_document_is_accepted_until_a_higher_ranked_key_has_authority():
+def test_unsigned_key_update_is_refused_once_a_higher_ranked_key_is_in_control():
     plain = document(2, key=None)
     assert judge_key_document(plain, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
     assert judge_key_document(plain, held(authority=1), [OLD], []) is KeyDocumentVerdict.OUTRANKED
@@ -204,7 +204,7 @@ def test_forged_maximum_epoch_does_not_block_key_rotation(cluster):
 
 
 @pytest.mark.parametrize("epoch", [MAX_EPOCH_STEP + 1, 1000, 10**6, 2**31 - 1, LAST])
-def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluster, epoch):
+def test_cluster_with_its_original_key_refuses_a_forged_high_epoch(cluster, epoch):
     one, two = cluster.add(1), cluster.add(2)
     forged(cluster, epoch, (OLD, EVIL), (EVIL,))
     cluster.spread()
@@ -213,7 +213,7 @@ def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluste
 
 
 @pytest.mark.parametrize("victims", [(2,), (3, 4, 5)], ids=["the seed", "the majority"])
-def test_far_epoch_reported_by_a_seed_or_majority_is_trusted_only_after_repeated_checks(cluster, victims):
+def test_high_key_epoch_is_trusted_only_after_peers_report_it_repeatedly(cluster, victims):
     """Seen with real agents: one push in the name of the seed, or of invented members, set the epoch of all nodes."""
     one, *_ = [cluster.add(number) for number in range(1, 6)]
     one.reports.seeds = lambda: [("10.0.0.1", 2)]
@@ -305,7 +305,7 @@ def test_operators_key_rotation_replaces_an_attackers_rotation(cluster):
     assert two.key_distribution().target == key_id(NEW)
 
 
-def test_attackers_key_gains_no_authority_from_the_operators_rotation(cluster):
+def test_key_rotation_does_not_let_an_attackers_key_sign_key_updates(cluster):
     """Only the first node has heard the attacker. The second one gets the attacker's key with the rotation."""
     one = cluster.add(1)
     forged(cluster, 1, (OLD, EVIL), (EVIL,))
@@ -350,7 +350,7 @@ def test_node_does_not_sign_an_attackers_key_document_with_the_operators_key(clu
     assert [ring[0] for ring in cluster.rings()] == [NEW, NEW]
 
 
-def test_newly_refused_key_document_wakes_the_periodic_recheck(cluster):
+def test_refusing_a_key_update_schedules_a_recheck(cluster):
     """Otherwise the node would never reconsider the document, even after `shoal join` has named its sender."""
     one = cluster.add(1)
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))

@@ -55,7 +55,7 @@ def test_removed_key_still_decrypts_and_is_reported_during_the_grace_period(clus
     assert cluster.rings() == [(NEW, OTHER)] * 2, "the removed key does not return with the next change"
 
 
-def test_key_removed_with_now_leaves_every_keyring_without_a_grace_period(cluster):
+def test_immediate_key_removal_skips_the_grace_period_on_every_node(cluster):
     one, two = cluster.add(1, OLD, NEW), cluster.add(2, OLD, NEW)
     cluster.spread()
     one.remove(key_id(NEW), now=True)
@@ -64,7 +64,7 @@ def test_key_removed_with_now_leaves_every_keyring_without_a_grace_period(cluste
     assert two.ring.keys == (OLD,), "the removal arrives with the key document"
 
 
-def test_a_second_removal_ends_the_grace_period(cluster):
+def test_immediate_removal_ends_the_grace_period_of_an_already_removed_key(cluster):
     one = cluster.add(1, OLD, NEW)
     one.remove(key_id(NEW))
     assert one.ring.keys == (OLD, NEW)
@@ -72,7 +72,7 @@ def test_a_second_removal_ends_the_grace_period(cluster):
     assert one.ring.keys == (OLD,)
 
 
-def test_running_rotation_can_be_resumed_on_any_node_and_blocks_a_second_rotation(cluster):
+def test_key_rotation_in_progress_blocks_a_rotation_to_another_key(cluster):
     one, two = cluster.add(1), cluster.add(2)
     with pytest.raises(Refused, match="no rotation is running"):
         one.rotate(None, None)
@@ -126,7 +126,7 @@ def test_old_key_cannot_be_removed_while_a_down_node_lacks_the_new_key(cluster, 
     assert cluster.rings() == [(NEW,)] * 2
 
 
-def test_another_node_publishes_the_keyring_after_its_issuer_is_gone(cluster):
+def test_another_node_gossips_the_keyring_after_the_publishing_node_dies(cluster):
     cluster.add(1).install(key_text(NEW))
     cluster.add(2)
     cluster.add(3)
@@ -161,7 +161,7 @@ def test_node_joining_with_only_the_new_key_accepts_the_current_keyring(cluster)
     assert all(b"\3" * 32 in node.ring.keys for node in cluster.nodes.values())
 
 
-def test_a_key_installed_on_this_node_only_is_never_sent(cluster):
+def test_locally_installed_key_is_never_sent_over_gossip(cluster):
     one, two = cluster.add(1), cluster.add(2)
     for node in (one, two):
         node.install(key_text(NEW), everywhere=False)
@@ -204,7 +204,7 @@ def test_stale_keyring_from_gossip_is_ignored(cluster):
     assert two.ring.keys == (NEW,)
 
 
-def test_the_ring_outlives_a_restart_and_a_removed_key_does_not_come_back(cluster, state):
+def test_removed_key_does_not_return_from_the_key_file_after_a_restart(cluster, state):
     one = cluster.add(1, state=state)
     one.rotate(key_text(NEW), None)
     one.use(key_id(NEW))

@@ -42,7 +42,7 @@ def test_forged_rotation_to_the_new_key_does_not_override_the_operators_rotation
     assert cluster.rings() == [(NEW, OLD)] * 2
 
 
-def test_node_where_an_attacker_removed_a_key_can_still_remove_it_cluster_wide(cluster, nodes, forge):
+def test_operator_can_remove_a_key_cluster_wide_after_an_attacker_removed_it_locally(cluster, nodes, forge):
     one = nodes[0]
     forge(one, 1, (EVIL,), removed=(key_id(OLD),))
     forge(one, 2, (NEW,), key=EVIL)
@@ -75,7 +75,7 @@ def test_node_with_only_the_new_key_can_activate_it_cluster_wide(cluster, nodes,
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
 
 
-def test_leaked_key_gains_no_authority_when_the_new_key_is_added_to_the_same_file(cluster, state, forge):
+def test_leaked_key_cannot_remove_a_new_key_listed_in_the_same_key_file(cluster, state, forge):
     cluster.add(1, state=state)
     node = cluster.add(1, NEW, OLD, state=state)
     node.rotate(None, key_id(NEW))

@@ -55,7 +55,7 @@ def test_gpu_is_withdrawn_only_after_a_driver_error_persists(fault, is_gone):
     assert (numbers(inventory), inventory.is_gone("GPU-a")) == ({}, is_gone)
 
 
-def test_a_stored_claim_outlives_a_start_without_a_driver():
+def test_gpu_does_not_count_as_gone_while_its_driver_is_unresponsive():
     silent = look(faults=[(None, Fault.SILENT)])
     assert not after(silent).is_gone("GPU-a")
     assert after(silent, look(B)).is_gone("GPU-a")
@@ -67,7 +67,7 @@ def test_gpu_details_missing_from_one_scan_leave_the_inventory_unchanged():
     assert after(look(A), look(vague)).devices == after(look(A)).devices
 
 
-def test_mig_slices_replace_their_gpu_which_regains_its_number_when_mig_is_disabled():
+def test_gpu_regains_its_number_when_mig_is_disabled():
     whole, divided = look(A, B), look(*slices(A, "MIG-x", "MIG-y"), B)
     inventory = after(whole, divided)
     assert numbers(inventory) == {"MIG-x": 0, "GPU-b": 1, "MIG-y": 2}
@@ -76,7 +76,7 @@ def test_mig_slices_replace_their_gpu_which_regains_its_number_when_mig_is_disab
     assert numbers(after(*[whole, divided] * 4, whole)) == {"GPU-a": 0, "GPU-b": 1}, "that is no flapping"
 
 
-def test_failing_mig_gpu_is_not_offered_whole_beside_its_slices():
+def test_failing_mig_gpu_is_not_listed_in_addition_to_its_slices():
     inventory = after(look(*slices(A, "MIG-x")), look(A, faults=[(0, Fault.FAILING)]))
     assert numbers(inventory) == {"MIG-x": 0}
 
@@ -108,12 +108,12 @@ def test_gpu_that_fails_repeatedly_is_offered_again_only_after_probation():
 
 
 @pytest.mark.parametrize(("uuid", "selector"), [("54d0709b-558d", "0"), ("GPU-54d0", "GPU-54d0"), ("MIG-5", "MIG-5")])
-def test_a_uuid_that_cuda_cannot_read_identifies_a_gpu_but_does_not_select_it(uuid, selector):
+def test_gpu_is_selected_by_index_when_cuda_cannot_parse_its_uuid(uuid, selector):
     (device,) = after(look(nvidia(0, uuid))).devices
     assert (device.selector, device.uuid, device.identity) == (selector, uuid, uuid)
 
 
-def test_gpu_numbers_are_unique_across_vendors_while_selectors_follow_each_driver():
+def test_gpus_of_different_vendors_get_unique_numbers():
     devices = after(look(A, *AMD, GRAPHICS)).devices
     assert [(device.index, device.selector) for device in devices] == [(0, "GPU-a"), (1, "0"), (2, "1")]
     _, left = after(look(*AMD), look(attrs.evolve(AMD[1], number=0))).devices

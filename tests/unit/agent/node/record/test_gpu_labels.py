@@ -30,7 +30,7 @@ async def test_labels_of_undetected_gpus_are_logged_once(logged_at_start):
     assert await logged_at_start({"gpu_count": 2, "gpu_nvidia": True}, cards=1) == [["gpu_count"]]
 
 
-async def test_a_label_file_with_undetected_gpus_is_logged(logged_at_start, tmp_path):
+async def test_gpu_count_in_a_label_file_is_logged_when_no_gpu_is_detected(logged_at_start, tmp_path):
     (tmp_path / "gpus").write_text("gpu_count=2\n")
     assert await logged_at_start({}) == [["gpu_count"]]
 

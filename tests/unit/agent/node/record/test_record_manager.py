@@ -168,7 +168,7 @@ async def test_labels_beyond_the_record_size_limit_are_refused_and_not_stored(ma
     assert (own_record.operator_labels, len(published), state.load("labels")) == ({"kept": 1}, 1, {"kept": 1})
 
 
-async def test_a_record_that_gossip_cannot_send_is_not_kept(make, state, monkeypatch):
+async def test_label_is_refused_if_the_node_record_would_exceed_the_gossip_size_limit(make, state, monkeypatch):
     own_record = await make()
     monkeypatch.setattr(surveyor_module, "MAX_SECTION_BYTES", 10)
     with pytest.raises(Refused, match="more than gossip can send"):
@@ -279,7 +279,7 @@ async def test_stored_labels_are_omitted_from_an_oversized_record_until_space_is
     assert own_record.operator_labels.items() <= published.labels.items()
 
 
-async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(make, published, state):
+async def test_reload_without_changes_does_not_republish_a_truncated_node_record(make, published, state):
     state.save("labels", many(90, "stored"))
     own_record = await make()
     own_record.publish_trimmed_record()
@@ -355,7 +355,7 @@ async def test_a_reload_publishes_the_new_source_of_an_unchanged_label(make, pub
     assert published[-1].sources == {}
 
 
-async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the_agent(detected, state):
+async def test_node_record_at_its_size_limit_is_still_published_after_a_clock_step(detected, state):
     """A large step takes 4 bytes more in the record than no step."""
     sizes = []
 

@@ -154,7 +154,7 @@ async def test_detection_warning_is_logged_again_only_after_it_has_cleared(make,
     assert logged() == [str(SLOW)] * 2
 
 
-async def test_a_disk_that_is_full_or_does_not_answer_is_a_warning(make, found, logged):
+async def test_full_or_unresponsive_disk_gives_a_warning(make, found, logged):
     one = await make(disk_paths=("/srv", "/dead"))
     found.free = {"/srv": 63}
     await one.measure_disks()
@@ -191,7 +191,7 @@ async def test_a_disk_that_is_full_a_second_time_is_logged_again(make, found, lo
     assert len(logged()) == 2
 
 
-async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, tmp_path):
+async def test_refused_reload_does_not_delete_stored_labels(found, publish, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
         one = BlockingRecord("n1", DetectConfig(), {}, state, send=publish)
         one.may_override = lambda uid: uid == 0
@@ -203,7 +203,7 @@ async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, t
         assert "note" not in state.load("labels")
 
 
-async def test_a_reload_refuses_configured_labels_that_the_next_start_would_refuse(make, published):
+async def test_reload_refuses_configured_labels_that_exceed_the_size_limit(make, published):
     made = await make()
     labels = {f"label{number}": "x" * 200 for number in range(MAX_CONFIGURED_LABEL_BYTES // 200)}
     with pytest.raises(Refused, match="configured labels take"):

@@ -50,7 +50,7 @@ def letters():
     return Letters()
 
 
-async def test_changes_apply_in_order_once_they_are_stored_and_a_failed_one_changes_nothing(letters):
+async def test_failed_write_does_not_affect_the_other_queued_changes(letters):
     async with trio.open_nursery() as nursery:
         await letters.start(nursery, "a!bc")
         assert (letters.memory, letters.results) == ("", {})
@@ -70,7 +70,7 @@ async def test_queued_changes_are_still_stored_after_their_callers_are_cancelled
 
 @pytest.mark.parametrize("first", ["a", "!"])
 @pytest.mark.parametrize("turns", range(1, 7))
-async def test_blocking_change_keeps_memory_and_disk_consistent_at_any_step_of_an_async_change(letters, first, turns):
+async def test_blocking_change_during_an_async_change_keeps_memory_and_disk_consistent(letters, first, turns):
     """After few turns of the loop, the first change is planned, but its thread has not started."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(letters.add, first)

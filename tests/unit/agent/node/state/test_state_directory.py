@@ -243,7 +243,7 @@ def test_unreadable_state_file_is_reported_as_damaged_and_can_be_replaced(state)
 @pytest.mark.parametrize(
     ("error", "code"), [(OSError(5, "Input/output error"), 78), (PermissionError(13, "Permission denied"), 77)]
 )
-def test_an_identity_that_cannot_be_read_now_is_kept(where, machine, monkeypatch, error, code):
+def test_read_error_on_the_identity_file_does_not_change_the_node_id(where, machine, monkeypatch, error, code):
     before, _ = started(where)
     directory = StateDirectory(where)
 
@@ -325,7 +325,7 @@ def test_a_restart_is_a_new_generation_of_the_same_node(where, machine):
     assert (len(first.node_id), len(first.boot_id), warnings) == (16, 8, [])
 
 
-def test_the_generation_rises_also_within_a_millisecond_and_with_the_clock_a_day_back(where, machine):
+def test_generation_increases_at_each_start_even_if_the_clock_goes_back(where, machine):
     generations = [started(where, ms)[0].generation for ms in (NOW_MS, NOW_MS, NOW_MS - DAY_MS, 0, NOW_MS + 2)]
     assert generations == [NOW_MS, NOW_MS + 1, NOW_MS + 2, NOW_MS + 3, NOW_MS + 4]
 
@@ -357,7 +357,7 @@ def test_new_node_id_is_created_when_the_generation_reaches_its_maximum(where, m
     assert second.generation == (GENERATION_CAP if same else NOW_MS)
 
 
-def test_far_future_clock_gives_the_maximum_generation_and_then_a_new_node_id(where, machine):
+def test_node_gets_a_new_id_after_a_far_future_clock_exhausts_its_generation_counter(where, machine):
     first, _ = started(where, 2**70)
     assert first.generation == GENERATION_CAP
     assert started(where)[0].node_id != first.node_id
@@ -447,7 +447,7 @@ def test_state_directory_grants_no_permissions_to_other_users(where, state):
 
 
 @pytest.mark.parametrize("umask", [0, 0o022, 0o077])
-def test_every_file_is_for_this_user_alone_whatever_the_umask_is(where, umask):
+def test_state_files_get_mode_0600_under_any_umask(where, umask):
     os.umask(umask)
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
@@ -491,7 +491,7 @@ def test_too_permissive_file_is_rewritten_if_chmod_fails(where, monkeypatch):
     state.close()
 
 
-def test_a_link_in_place_of_a_file_is_not_followed(where, tmp_path):
+def test_symlink_in_the_state_directory_is_not_followed(where, tmp_path):
     """Root once wrote the identity through a link that another user had made, over a file of root."""
     precious = tmp_path / "precious"
     precious.write_text("precious")
@@ -585,7 +585,7 @@ def test_concurrent_saves_from_several_threads_leave_one_complete_value(tmp_path
 
 
 @pytest.mark.parametrize("depth", ["state", "mine/state"])
-def test_a_directory_that_every_user_may_replace_is_refused(tmp_path, depth):
+def test_state_directory_inside_a_world_writable_directory_is_refused(tmp_path, depth):
     """Users could replace the directory between two writes, and so choose the identity of the agent."""
     shared = tmp_path / "shared"
     shared.mkdir()
@@ -665,7 +665,7 @@ async def test_state_file_with_the_wrong_structure_is_renamed_as_damaged(state, 
     assert (where / f"{name}.damaged").exists()
 
 
-def test_a_signal_handler_can_save_at_any_line_of_another_save(tmp_path):
+def test_save_interrupted_by_a_nested_save_does_not_deadlock(tmp_path):
     interruptions = []
 
     def interrupt(frame, event, _argument):

@@ -36,7 +36,7 @@ def remount(disk, mode):
     subprocess.run(["mount", "-o", f"remount,{mode}", disk], check=True)
 
 
-def test_start_on_a_full_disk_keeps_the_node_id_and_saves_the_generation_later(disk):
+def test_agent_keeps_its_node_id_when_it_starts_on_a_full_disk(disk):
     state = StateDirectory(disk / "state")
     first = create_identity_for_new_run(state, NOW_MS)
     state.close()
@@ -56,7 +56,7 @@ def test_start_on_a_full_disk_keeps_the_node_id_and_saves_the_generation_later(d
     assert (third.node_id, third.generation) == (first.node_id, NOW_MS + 2)
 
 
-def test_start_on_a_read_only_disk_keeps_the_node_id_and_writes_after_a_remount(disk):
+def test_agent_keeps_its_node_id_when_it_starts_on_a_read_only_disk(disk):
     first = create_identity_for_new_run(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     remount(disk, "ro")
@@ -70,7 +70,7 @@ def test_start_on_a_read_only_disk_keeps_the_node_id_and_writes_after_a_remount(
     assert state.write_error == ""
 
 
-def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
+def test_state_directory_is_created_once_the_disk_becomes_writable(disk):
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
     identity = create_identity_for_new_run(state, NOW_MS)
@@ -84,7 +84,7 @@ def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     assert create_identity_for_new_run(StateDirectory(disk / "state"), 0).node_id == identity.node_id
 
 
-def test_write_on_a_full_disk_leaves_no_partial_file_and_is_reported_until_there_is_space(disk):
+def test_write_on_a_full_disk_leaves_no_partial_file(disk):
     state = StateDirectory(disk / "state")
     fill(disk)
     with pytest.raises(StateUnusable, match="No space left"):
@@ -97,7 +97,7 @@ def test_write_on_a_full_disk_leaves_no_partial_file_and_is_reported_until_there
     assert [file.name for file in (disk / "state").iterdir()] == ["lock"]
 
 
-def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
+def test_state_disk_that_is_mounted_late_keeps_its_original_node_id(disk):
     """Files that were written below the mount point are valid only for this start. The disk has the real identity."""
     first = create_identity_for_new_run(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()

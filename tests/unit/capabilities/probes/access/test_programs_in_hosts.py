@@ -25,7 +25,7 @@ def host(body, *arguments):
 
 
 @pytest.mark.parametrize("kind", ["worker", "grandchild", "daemon", "without readers", "inheritable"])
-def test_a_process_of_the_host_that_holds_the_programs_pipes_is_spared(kind):
+def test_cleanup_spares_a_fork_of_the_host_process_that_inherited_the_programs_pipes(kind):
     """The fork happens once the pipes exist, as when C code forks without Python's hooks."""
     body = """
         ours, theirs = socket.socketpair()
@@ -57,7 +57,7 @@ def test_a_process_of_the_host_that_holds_the_programs_pipes_is_spared(kind):
     assert host(body, kind) == "0 a=1 alive\n"
 
 
-def test_a_worker_that_is_forked_during_a_start_does_not_hold_up_the_program():
+def test_concurrent_fork_in_the_host_process_does_not_block_running_a_program():
     """The start pauses after it has made the pipe on which `Popen` waits for the exec."""
     body = """
         is_starting, has_forked, answers = threading.Event(), threading.Event(), []
@@ -129,7 +129,7 @@ def test_children_of_a_program_are_killed_even_if_the_host_process_reaps_all_chi
 
 
 @pytest.mark.parametrize("reaper", ["pass", REAPERS["ignores"], REAPERS["C code"]], ids=["none", "ignores", "C code"])
-def test_a_service_in_a_group_of_its_own_outlives_the_program(reaper, tmp_path):
+def test_daemon_in_its_own_process_group_survives_the_program_that_started_it(reaper, tmp_path):
     """The service says through a FIFO that it has started, and answers a question after the program has ended."""
     body = """
         exec(sys.argv[1])

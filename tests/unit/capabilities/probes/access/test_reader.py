@@ -98,7 +98,7 @@ def test_cached_reader_reads_each_path_once_even_if_the_read_fails():
     assert asked == ["/good", "/bad"]
 
 
-def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
+def test_cached_read_error_does_not_prevent_freeing_the_reader(tmp_path):
     reader = CachedReader(SystemReader())
     for _ in range(2):
         assert ProbeRun("test", reader, system_facades()).read_text(str(tmp_path / "absent")) is None

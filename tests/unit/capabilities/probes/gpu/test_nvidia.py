@@ -24,7 +24,7 @@ def pci(address, vendor, kind="0x030000", driver=None, **files):
     return given | ({f"{base}/driver": {"symlink": f"../../../bus/pci/drivers/{driver}"}} if driver else {})
 
 
-def test_eight_equal_gpus_are_one_group(pretend):
+def test_eight_identical_gpus_are_reported_as_one_device_group(pretend):
     given = gpus(
         8,
         nvmlSystemGetDriverVersion="550.54.15",
@@ -77,7 +77,7 @@ def test_lost_gpu_is_counted_as_failed_while_other_gpus_stay_usable(detected, ca
     assert facts["gpu_error"] == f"nvml:{code}"
 
 
-def test_a_gpu_that_answers_nothing_but_unknown_errors_has_failed(detected):
+def test_gpu_counts_as_failed_when_all_its_nvml_calls_return_unknown_errors(detected):
     calls = (
         "GetName",
         "GetMemoryInfo",

@@ -66,7 +66,7 @@ def test_s390x_cpuinfo_gives_cpu_count_model_and_features(detected):
     assert "cpu_max_mhz" not in facts
 
 
-def test_riscv_counts_only_extensions_of_all_harts(detected):
+def test_riscv_extension_is_reported_only_if_every_core_has_it(detected):
     facts = detected({"/proc/cpuinfo": RISCV})
     assert facts["arch"] == "riscv64"
     assert facts["cpu_count"] == 2
@@ -315,7 +315,7 @@ def test_trailing_features_line_in_cpuinfo_applies_to_every_processor(detected):
     assert (facts["cpu_count"], facts["cpu_feature_neon"]) == (2, True)
 
 
-def test_affinity_with_cpus_outside_the_online_list_limits_usable_cpu_by_its_size(detected):
+def test_usable_cpu_follows_the_affinity_size_when_it_names_cpus_that_are_not_online(detected):
     given = {ONLINE: "0-3\n", "call:os.sched_getaffinity": [2, 3, 18, 19]}
     assert detected(given)["cpu_usable_milli"] == 4000
     assert detected(given | {"call:os.sched_getaffinity": [0, 18]})["cpu_usable_milli"] == 2000

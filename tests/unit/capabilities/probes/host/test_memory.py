@@ -164,7 +164,7 @@ def test_zfs_arc_above_its_minimum_size_counts_as_available_memory(detected, cac
         ({"/.dockerenv": ""}, 8),
     ],
 )
-def test_the_hosts_cache_of_zfs_is_not_added_to_the_memory_of_lxc(detected, container, available_gib):
+def test_host_zfs_cache_does_not_count_as_available_memory_inside_lxc(detected, container, available_gib):
     given = {
         "/proc/meminfo": f"MemTotal: {8 << 20} kB\nMemAvailable: {1 << 20} kB\n",
         "/proc/spl/kstat/zfs/arcstats": f"name type data\nc_min 4 0\nsize 4 {48 << 30}\n",

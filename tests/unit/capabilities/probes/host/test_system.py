@@ -50,7 +50,7 @@ def test_undecodable_hostname_is_omitted_with_a_warning(pretend):
     assert any("hostname" in str(warning) for warning in found.warnings)
 
 
-def test_a_system_that_is_not_linux_is_asked_through_psutil(detected):
+def test_macos_hardware_is_detected_through_psutil(detected):
     facts = detected(
         {
             "call:os.uname": {"sysname": "Darwin", "machine": "arm64", "nodename": "mini", "release": "24.1.0"},

@@ -251,7 +251,7 @@ def test_kv_head_count_is_averaged_for_a_list_and_omitted_if_invalid(pretend, va
     assert model.kv_heads == kv_heads
 
 
-def test_context_is_read_from_the_modelfile_and_key_size_from_tensor_shapes(pretend):
+def test_ollama_model_gets_its_context_length_and_attention_key_size_detected(pretend):
     ollama = Ollama(pretend)
     ollama.shown["parameters"] = 'stop      "<end>"\nnum_ctx   16384'
     ollama.shown["tensors"] = [{"name": f"blk.{at}.attn_k.weight", "shape": [8192, 256]} for at in (3, 7)]

@@ -145,13 +145,13 @@ def test_later_label_files_override_earlier_files_and_hidden_or_backup_files_are
 @pytest.mark.parametrize(
     "status", [{"uid": 4242, "mode": 0o100644}, {"uid": 0, "mode": 0o100666}, {"uid": 0, "mode": 0o100664}]
 )
-def test_a_file_that_others_may_write_is_not_read(pretend, status):
+def test_label_file_writable_by_other_users_is_ignored(pretend, status):
     findings = read(pretend, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR}/a)": status})
     assert findings.labels == {}
     assert "not read" in str(findings.warnings[0])
 
 
-def test_nothing_of_a_directory_that_others_may_write_is_read(pretend):
+def test_label_directory_writable_by_other_users_is_ignored(pretend):
     findings = read(pretend, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR})": {"uid": 0, "mode": 0o040777}})
     assert findings.labels == {}
     assert DIR in str(findings.warnings[0])
@@ -245,7 +245,7 @@ def test_key_set_by_both_a_hook_and_a_file_gives_a_warning_naming_both(pretend):
     assert warning in map(str, found.warnings)
 
 
-def test_warnings_about_keys_of_a_hook_and_a_file_are_limited_and_printable(pretend):
+def test_warnings_about_duplicate_label_keys_are_capped_and_sanitized(pretend):
     hook, text = f"{HOOKS}/a\x1b", "".join(f"key_{number}=1\n" for number in range(100))
     machine = pretend({hook: "", f"call:os.stat({hook})": OPEN_HOOK, f"cmd:{hook}": text, f"{DIR}/b": text})
     warnings = detect(machine.reader, machine.facades).warnings
@@ -264,7 +264,7 @@ def test_oversized_custom_labels_are_dropped_while_detected_labels_are_kept(pret
     found.record.to_wire()
 
 
-def test_labels_that_are_left_out_are_not_named_as_sources(pretend):
+def test_dropped_labels_do_not_appear_in_the_label_sources(pretend):
     text = "hostname=other\n" + "".join(f"label_{number}={'x' * 200}\n" for number in range(280))
     machine = pretend({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
     found = detect(machine.reader, machine.facades)
@@ -294,7 +294,7 @@ def test_detect_reads_label_files_and_runs_hooks_from_a_real_directory():
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a link of another user")
 @pytest.mark.parametrize("owner", [0, 1000])
-def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner):
+def test_label_directory_is_ignored_if_it_is_a_symlink_owned_by_another_user(tmp_path, owner):
     """Otherwise a user could make the agent publish files from any of root's directories as labels."""
     (real := tmp_path / "real").mkdir(mode=0o755)
     (real / "a.toml").write_text('rack = "b12"')

@@ -39,7 +39,7 @@ def servers(pretend):
     return servers
 
 
-def test_each_server_of_a_node_has_the_address_to_which_it_is_bound(servers):
+def test_each_inference_server_is_reported_with_its_listening_address(servers):
     given = process(5, "vllm", "/v/bin/python3 /v/bin/vllm serve Qwen/Qwen3-8B") | answering("127.0.0.1:8000", VLLM)
     given |= process(6, "python3", "python3 -m vllm.entrypoints.openai.api_server --port 8001 --host gpu.lan")
     given |= process(7, "llama-server", "llama-server -m a.gguf") | answering("127.0.0.1:8080", LLAMA)

@@ -47,7 +47,7 @@ def test_machine_without_tools_gets_no_tool_labels(detected):
     assert not [key for key in detected({}) if key.startswith("tool_")]
 
 
-def test_docker_is_asked_over_its_socket(detected):
+def test_docker_version_is_read_from_the_docker_socket(detected):
     given = {
         "/var/run/docker.sock": "",
         "http:GET unix:/var/run/docker.sock:/version": {"status": 200, "json": {"Version": "28.0.1"}},
@@ -63,11 +63,11 @@ def test_a_program_that_others_may_change_is_not_run(detected, uid, mode):
     assert "tool_git_version" not in facts
 
 
-def test_mlx_lm_is_found_by_its_server(detected):
+def test_mlx_lm_is_detected_from_its_server_executable(detected):
     assert detected({"/opt/homebrew/bin/mlx_lm.server": ""})["tool_mlx_lm"] is True
 
 
-def test_a_folder_that_hangs_hides_only_its_own_programs(monkeypatch):
+def test_hanging_path_directory_does_not_hide_tools_in_other_directories(monkeypatch):
     is_back = threading.Event()
 
     class Reader:
