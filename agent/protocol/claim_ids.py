@@ -8,8 +8,8 @@ _ID_DIGITS = 16
 def generate_claim_id() -> str:
     """Returns a random claim id of 16 hexadecimal digits, at least one of which is a letter.
 
-    This format tells generated ids from ids that users chose. Only a generated id may be abbreviated, as in
-    `shoal release 3f`. Chosen ids are often prefixes of each other, like `run-1` and `run-12`.
+    This format tells generated ids from ids that users chose. By default, only a generated id may be abbreviated, as in
+    `shoal release 3f9a`. Chosen ids are often prefixes of each other, like `run-1` and `run-12`.
     """
     while not is_generated_claim_id(claim_id := os.urandom(_ID_DIGITS // 2).hex()):
         pass

@@ -23,7 +23,8 @@ from .worker_labels import COUNT, FAILURE, IDLE, get_int_label, get_text_label
 PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
 # Label key for a flag that says that a scale-to-zero service cannot start its worker. The service's supervisor process
-# sets the flag from a failed load until a later worker has loaded. It also sets the flag while no node is suitable.
+# sets the flag when a worker fails to load, and clears it after a later worker has loaded. The flag is also set while
+# no node is suitable.
 LOAD_FAILED = "shoal.load_failed"
 
 # Label key for a flag that lets proxies close a worker's idle WebSockets and event streams during connection draining.

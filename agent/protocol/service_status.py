@@ -123,8 +123,7 @@ class ServiceStatus(NamedTuple):
     phase_text: str | None = None
     """A notice for users that says what a scale-to-zero service is waiting for, or why its worker stopped."""
     load_fails: bool = False
-    """Whether a scale-to-zero service has trouble starting: its last worker failed, or its new one seems misconfigured.
-    """
+    """Whether a scale-to-zero service's last worker failed to load, or its new worker seems misconfigured."""
     unhealthy: str | None = None
     """A notice for users that names the stateful workers (actors) that fail their health check.
 

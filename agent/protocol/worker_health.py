@@ -3,8 +3,8 @@
 The module does no I/O and reads no clock. For a server, the process that monitors the server's job uses this module.
 For a worker that has a health function, the agent uses it.
 
-A slow worker is not treated as dead. An overloaded server responds late, and stopping it would overload the other
-workers too. So the rules are:
+A slow worker is not treated as dead. An overloaded server responds late, and stopping it would move its load to the
+other workers. So the rules are:
 
 - A single check has no timeout. A success counts, however late it comes.
 - A worker that does not respond (is *silent*) gets more time than a worker that returns errors.

@@ -92,7 +92,7 @@ class ConnectionLimiter:
             self._remove_client(client)
 
     def _choose_client_to_evict(self, now: float) -> AdmittedClient:
-        """Chooses a connection to close, to make room for an administrator. It belongs to the user with the most.
+        """Chooses one connection of the user who has the most connections, to be closed for an administrator.
 
         Old connections tend to be connection pools and watch streams, and brand-new ones may be in the middle of a
         call. So the choice is the youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old. If all are
