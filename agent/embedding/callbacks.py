@@ -33,10 +33,10 @@ class ChangeCallbackDispatcher:
         """One function for each delayed callback. Calling the function delivers that callback's pending changes."""
 
     def delay_callbacks_during_write(self, write_id: object) -> None:
-        """Notes that a disk write has begun, so that the program's callbacks are delayed until the write ends.
+        """Registers a disk write that has just begun, and pauses the program's callbacks until the write ends.
 
-        If an earlier write is already delaying a callback, the new write is ignored. A series of overlapping writes
-        could otherwise delay that callback forever.
+        The write is not registered if a callback is already waiting for an earlier write. Otherwise, a series of
+        overlapping writes could starve that callback.
         """
         if not self._delayed_deliveries:
             self._running_writes.add(write_id)
@@ -57,6 +57,7 @@ class ChangeCallbackDispatcher:
         """Passes each cluster change from the subscription to `callback`, until `scope` is cancelled."""
 
         def deliver_pending_changes(first_event: NodeEvent | EventsLost, caught_up: trio.Event) -> None:
+            # Deliver the change that was held back, and all changes that have been queued since.
             for event in [first_event, *iter(subscription.pop_event, None)]:
                 if not scope.cancel_called:
                     self._invoke_callback(callback, event)

@@ -42,19 +42,20 @@ class LocalAgent(NamedTuple):
         return settings_match and not self.cluster_mismatch
 
     def config_for_separate_agent(self, config: Config) -> Config | None:
-        """Returns the settings for an additional agent of this program's own, or None to share the running agent.
+        """Returns the settings with which to start a second agent, or None if the running agent should be shared.
 
-        An agent that is embedded in another program stops when that program exits. Only in that case is an additional
-        agent worth starting. It must also be able to join a cluster, so the result is None if there is no seed address
-        for it.
+        Sharing is normally best. But if the running agent is embedded in another program, it stops when that program
+        exits, so this program is safer with its own agent. The second agent needs a seed address to join the cluster.
+        Without one, the result is None.
         """
         gossip, status = config.gossip, self.status
         is_embedded_in_other_program = status.get("program_pid") not in (None, os.getpid())
         if not is_embedded_in_other_program:
             return None
         if not gossip.seeds:
-            # The program has configured no seeds, so try to join through the running agent. That requires the same
-            # cluster, and a gossip address that the program has set explicitly.
+            # This program has configured no seed addresses, so use the running agent as the seed. That works only if
+            # both agents belong to the same cluster, and this program has chosen its own gossip address
+            # (`gossip.bind`).
             can_use_as_seed = (
                 status["addr"] and self.is_in_configured_cluster(config) and "gossip.bind" in config.origins
             )
@@ -96,13 +97,12 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
     seeds = set(map(format_seed, gossip.seeds))
-    # An agent that uses one of the program's keys is in the right cluster. `key_matches` is None if the program has no
-    # readable key file.
+    # If the running agent's encryption key is in this program's key file, both are in the same cluster.
     key_matches = _is_agent_key_in_file(status, gossip.key_file)
     if key_matches:
         return ""
-    # An agent that knows a node at one of the program's seed addresses is in the right cluster. This holds even if the
-    # keys differ, because the program's key may date from before a key rotation.
+    # If the running agent knows a node at one of this program's seed addresses, both are in the same cluster. This
+    # holds even if the keys differ, because the program's key file may date from before a key rotation.
     nodes = client.call("members", {"labels": False}, _RESPONSE_TIMEOUT_SECONDS)["nodes"] if seeds else ()
     if any(node["addr"] in seeds for node in nodes):
         return ""

@@ -44,13 +44,13 @@ def add_legacy_node_attributes(node_class: _Class) -> _Class:
     """
     readers: dict[str, Any] = {"record": attrgetter("_source"), "is_local": attrgetter("here")}
     readers |= {name: attrgetter(f"_source.{name}") for name in _RECORD_ATTRIBUTES}
-    readers |= {name: _make_computed_attribute_getter(name) for name in _FACTS_ATTRIBUTES}
+    readers |= {name: _make_legacy_node_attribute_getter(name) for name in _FACTS_ATTRIBUTES}
     for name, reader in readers.items():
         setattr(node_class, name, property(reader))
     return node_class
 
 
-def _make_computed_attribute_getter(name: str) -> Any:
+def _make_legacy_node_attribute_getter(name: str) -> Any:
     """Returns a property getter for an old node attribute that must be computed from the node's record.
 
     The getter computes the node's `NodeFacts`, such as its allocatable memory, and returns the field `name`.

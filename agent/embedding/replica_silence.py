@@ -1,11 +1,11 @@
 """Decides when a client's cached list of nodes is outdated, because the agent has been silent for too long.
 
-The time since the last message is not enough to decide. If the program was suspended, or has blocked its event loop,
-the agent's messages may be waiting unread in the socket. So the program must also be seen running several times during
-the silence. Each query shows that the program is running, and so counts as one chance to read those messages.
+A plain timeout is not enough. Suppose that the program is suspended for a minute, or blocks its event loop. The last
+message is then a minute old, although newer messages are waiting unread in the socket.
 
-A program that queries often collects enough chances through its own queries, and never waits. In a program that queries
-rarely, one query waits for about a second.
+So the cache is declared outdated only after repeated *checks*, spread over about a second, have all found no new
+message. Each query can count as one check. A program that queries often collects the checks along the way, and never
+waits. In a program that queries rarely, one query waits for about a second.
 """
 
 import logging
@@ -13,15 +13,15 @@ import threading
 
 from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
-# While the agent is silent, queries count how often this program was running and could have read a message. This is the
-# minimum time between two such counts.
+# Minimum seconds between two checks for a new message from a silent agent. The pause gives the background reader time
+# to read any message that is waiting in the socket.
 CHANCE_SECONDS = 0.05
-# How often this program must be seen running while the agent is silent, before the cached nodes count as outdated. A
-# program that was suspended may simply not have read the agent's messages yet.
-_REQUIRED_CHANCES = 20
-# After this many seconds without a message from the agent, queries begin to count how often this program could have
-# read one. Counting earlier would prove nothing, because the agent may have sent a message since.
-_FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
+# Number of checks that must find no new message from the agent, before the cached nodes count as outdated. One check is
+# not enough, because a program that was suspended may not have read its socket yet.
+_REQUIRED_SILENT_CHECKS = 20
+# Seconds without a message from the agent, after which the client begins to count its checks for a new message. An
+# earlier check would prove nothing, because a message may have arrived in the socket since.
+_FIRST_CHECK_AFTER_SECONDS = OUTDATED_SECONDS - 5.0
 
 _log = logging.getLogger("shoal.client")
 
@@ -31,9 +31,9 @@ class AgentSilenceTracker:
 
     def __init__(self, since: float) -> None:
         self.since = since
-        self._chances = 0
-        """Counts the moments at which the program was running, but still had no new message from the agent."""
-        self._next_chance_at = since + _FIRST_CHANCE_SECONDS
+        self._silent_check_count = 0
+        """The number of checks so far that have found no new message from the agent."""
+        self._next_check_at = since + _FIRST_CHECK_AFTER_SECONDS
         self._outdated = threading.Lock()
         """Used as a flag: locked means that the cached nodes are outdated. The lock is never released.
 
@@ -45,19 +45,24 @@ class AgentSilenceTracker:
         return self._outdated.locked()
 
     def try_decide_if_outdated(self, now: float) -> bool:
-        """Sets `is_outdated` if the agent has been silent for too long. Returns False if it is too early to tell.
+        """Sets `is_outdated` if the agent has been silent for too long. Returns False if the caller must retry.
 
-        A program that was suspended may have unread messages from the agent. So the program must first be seen running
-        several times, and calls of this method count towards that. After a result of False, the caller must sleep for
-        `CHANCE_SECONDS` and call again.
+        A timeout alone could mislead: after this process was suspended, the agent's messages may be waiting unread in
+        the socket. So the silence must also be confirmed by several calls of this method, with pauses between them.
+
+        True means that `is_outdated` can be trusted. After False, the caller must sleep briefly and call again.
         """
-        if now >= self._next_chance_at:
-            self._chances += 1
-            self._next_chance_at = now + CHANCE_SECONDS
+        # Count this call as a confirmation of the silence, if enough time has passed since the previous confirmation.
+        if now >= self._next_check_at:
+            self._silent_check_count += 1
+            self._next_check_at = now + CHANCE_SECONDS
+        # The last message is recent enough, so the cache is not outdated.
         if now - self.since < OUTDATED_SECONDS:
             return True
-        if self._chances < _REQUIRED_CHANCES:
+        # The timeout has passed, but there are too few confirmations to rule out unread messages.
+        if self._silent_check_count < _REQUIRED_SILENT_CHECKS:
             return False
+        # Mark the cache as outdated. The lock is a set-once flag, so only one thread logs the warning.
         if self._outdated.acquire(blocking=False):
             _log.warning(OUTDATED_WARNING)
         return True

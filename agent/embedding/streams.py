@@ -67,10 +67,10 @@ class CancellableSystemTask:
 
 
 def _choose_response_buffer_size(call: str) -> float:
-    """Returns how many unread responses the named streaming call may buffer before its handler has to wait.
+    """Returns how many unread responses a streaming call may buffer before its handler has to wait.
 
-    The limit makes a slow reader slow the handler down, as it would over the socket. A call that holds a resource has
-    no limit, because a slow reader must not delay the renewal of a claim.
+    The limit creates backpressure, as the socket would. Streams that hold claims or a published worker have no limit,
+    because a slow reader must not delay a lease renewal.
     """
     return math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
 

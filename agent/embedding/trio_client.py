@@ -55,13 +55,13 @@ async def _run_in_thread(work: Callable[..., _Value], *args: Any, abandon: bool 
     return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=abandon, limiter=trio.CapacityLimiter(math.inf))
 
 
-class _AsyncStreamAdapter:
+class _BlockingToAsyncStreamAdapter:
     """An async wrapper of a blocking client's stream. It reads the stream in threads."""
 
     def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
-        # Lets only one thread use the stream at a time. Cancelling `receive` does not stop its thread, which may still
-        # be reading when the next call begins.
+        # This lock lets only one thread use the stream at a time. Cancelling `receive` does not stop its thread, which
+        # may still be reading when the next call begins.
         self._reading = threading.Lock()
 
     async def receive(self, timeout: float | None) -> dict[str, Any] | None:
@@ -80,7 +80,7 @@ class _AsyncStreamAdapter:
             return work(*args)
 
 
-class _AsyncClientAdapter(AsyncSocketCalls):
+class _BlockingToAsyncClientAdapter(AsyncSocketCalls):
     """Provides the async client methods under trio, by running a blocking client's calls in threads."""
 
     _has_connected = True
@@ -95,8 +95,10 @@ class _AsyncClientAdapter(AsyncSocketCalls):
 
     _run_command = call
 
-    async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> _AsyncStreamAdapter:
-        return _AsyncStreamAdapter(await _run_in_thread(self._client._open_stream, call, args, timeout, abandon=False))  # noqa: SLF001
+    async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> _BlockingToAsyncStreamAdapter:
+        return _BlockingToAsyncStreamAdapter(
+            await _run_in_thread(self._client._open_stream, call, args, timeout, abandon=False)  # noqa: SLF001
+        )
 
     async def _sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
@@ -151,7 +153,7 @@ class SocketChangeQueue:
 
         If the watch fails, puts the error into the queue repeatedly, so that every later read raises it.
         """
-        watch: Any = _AsyncClientAdapter(self._client).watch(resume=token, **self._selection)
+        watch: Any = _BlockingToAsyncClientAdapter(self._client).watch(resume=token, **self._selection)
         try:
             async with contextlib.aclosing(watch):
                 async for change in watch:
@@ -249,21 +251,24 @@ class TrioClient(Client):
     join: Callable[..., Any] = _wrap_method_to_return_awaitable(Client.join)
 
     def reserve(self, **wanted: Unpack[ReserveKeywords]) -> SyncOrAsyncContextManager[Claim, AsyncClaim]:
-        return SyncOrAsyncContextManager(super().reserve(**wanted), _AsyncClientAdapter(self).reserve(**wanted))
+        return SyncOrAsyncContextManager(
+            super().reserve(**wanted), _BlockingToAsyncClientAdapter(self).reserve(**wanted)
+        )
 
     def reserve_group(
         self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
     ) -> SyncOrAsyncContextManager[list[Claim], list[AsyncClaim]]:
         keywords: dict[str, Any] = {"strategy": strategy, **wanted}
         return SyncOrAsyncContextManager(
-            super().reserve_group(copies, **keywords), _AsyncClientAdapter(self).reserve_group(copies, **keywords)
+            super().reserve_group(copies, **keywords),
+            _BlockingToAsyncClientAdapter(self).reserve_group(copies, **keywords),
         )
 
     def keep(
         self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None
     ) -> SyncOrAsyncContextManager[list[Claim], list[AsyncClaim]]:
         return SyncOrAsyncContextManager(
-            super().keep(claims, handover=handover), _AsyncClientAdapter(self).keep(claims, handover=handover)
+            super().keep(claims, handover=handover), _BlockingToAsyncClientAdapter(self).keep(claims, handover=handover)
         )
 
     def actor(
@@ -277,7 +282,7 @@ class TrioClient(Client):
     ) -> SyncOrAsyncContextManager[PublishedActor, AsyncPublishedActor]:
         keywords: dict[str, Any] = {"handle": handle, "claim": claim, "handover": handover, "labels": labels}
         return SyncOrAsyncContextManager(
-            super().actor(name, **keywords), _AsyncClientAdapter(self).actor(name, **keywords)
+            super().actor(name, **keywords), _BlockingToAsyncClientAdapter(self).actor(name, **keywords)
         )
 
     def hold(
@@ -285,7 +290,7 @@ class TrioClient(Client):
     ) -> SyncOrAsyncContextManager[Claim, AsyncClaim]:
         keywords: dict[str, Any] = {"node": node, **wanted}
         return SyncOrAsyncContextManager(
-            super().hold(claim_id, **keywords), _AsyncClientAdapter(self).hold(claim_id, **keywords)
+            super().hold(claim_id, **keywords), _BlockingToAsyncClientAdapter(self).hold(claim_id, **keywords)
         )
 
     def published(
@@ -298,7 +303,7 @@ class TrioClient(Client):
         """
         names = runtime, instance, handle
         return PublishedServiceContextManager(
-            super().published(*names, **more), _AsyncClientAdapter(self).published(*names, **more)
+            super().published(*names, **more), _BlockingToAsyncClientAdapter(self).published(*names, **more)
         )
 
     def watch(
@@ -306,7 +311,9 @@ class TrioClient(Client):
     ) -> SyncOrAsyncChangeIterator:
         """Yields a `snapshot` of all nodes, and then each change, to `for` or `async for` (see `Client.watch`)."""
         keywords: dict[str, Any] = {"labels": labels, "vitals": vitals, "bookmarks": bookmarks, "resume": resume}
-        return SyncOrAsyncChangeIterator(super().watch(**keywords), _AsyncClientAdapter(self).watch(**keywords))
+        return SyncOrAsyncChangeIterator(
+            super().watch(**keywords), _BlockingToAsyncClientAdapter(self).watch(**keywords)
+        )
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> SocketChangeQueue:
         """Returns a queue of the cluster's changes from now on: `with agent.changes() as changes`."""

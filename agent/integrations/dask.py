@@ -94,6 +94,7 @@ def create_actor(
         NotReserved: no node with a worker of this Dask cluster has the requested resources free.
     """
     pickled_constructor_call = actor_process.cloudpickle.dumps((cls, tuple(args), dict(kwargs or {})))
+    # The Dask worker holds only a proxy for the actor, so list the members that the proxy must forward.
     public_names = [name for name in dir(cls) if not name.startswith("_")]
     methods = [name for name in public_names if callable(getattr(cls, name))]
     attributes = [name for name in public_names if name not in methods]

@@ -204,8 +204,9 @@ def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads:
 
     `keeps_threads` preserves the user's own value of OMP_NUM_THREADS.
     """
-    # Ray pickles the constructor below together with every function that it uses. A node with shoal 0.3 lacks `_serve`,
-    # so use that function only if the actor is to be published.
+    # Ray pickles the constructor below, with a reference to each function that it calls. A node that runs shoal 0.3 has
+    # no function `_serve`, and could not unpickle that reference. So refer to `_serve` only if the actor is to be
+    # published.
     serve = _serve if "publish" in claim.claim else None
 
     def construct(self: object, *args: Any, **kwargs: Any) -> None:
@@ -214,9 +215,9 @@ def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads:
         if serve is not None:
             serve(claim)
 
-    # Ray unpickles the bases of a class in order. So put a dummy base class first, with an attribute that selects the
-    # GPUs when it is unpickled. Ray's own `runtime_env` cannot select the GPUs, because tasks that the actor starts on
-    # other nodes would inherit the selection.
+    # The GPUs must be selected before Ray unpickles the user's class. Ray unpickles base classes in order, so put a
+    # dummy base class first, whose unpickling selects the GPUs.  Ray's `runtime_env` is no alternative: tasks that the
+    # actor starts on other nodes would inherit the selection.
     select_gpus = _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))
     first_base = type("Selecting", (), {"_shoal": select_gpus})
     return type(base.__name__, (first_base, base), {"__init__": construct, "__module__": base.__module__})

@@ -48,8 +48,9 @@ _SLURM_STATE_NAMES = {
     "waiting": "PENDING", "running": "RUNNING", "done": "COMPLETED", "failed": "FAILED", "timeout": "TIMEOUT",
     "cancelled": "CANCELLED", "lost": "NODE_FAIL",
 }  # fmt: skip
-# The executor's parameters that only shoal has. Do not add a name that a built-in executor of submitit also uses:
-# `AutoExecutor` would then pass that parameter to shoal, and no longer to the built-in executor.
+# The executor's parameters that only shoal has.  A name here must differ from all parameters of submitit's built-in
+# executors, such as Slurm's. If the names clashed, `AutoExecutor` would pass the parameter to shoal, and no longer to
+# the built-in executor.
 _PLACEMENT_PARAMETERS = ("require", "node", "avoid", "ttl")
 _RESOURCE_PARAMETERS = ("gpus", "gpu_memory", "resources")
 _OTHER_PARAMETERS = ("grace", "max_running")
@@ -70,7 +71,8 @@ def _get_cached_job_queue_finder(node: str, _thread_id: int) -> QueueFinder:
 
     with JobClient(None) as agent:
         queues = QueueFinder(agent)
-        # Look up the node's job queues now, because the agent client is closed after this block.
+        # `queues` outlives `agent`, which is closed at the end of this block. So make `queues` ask the agent for the
+        # node's job queues now, and cache the answer.
         queues.all_queues_of_node(node)
     return queues
 
@@ -85,7 +87,8 @@ def _open_job_handle(job_id: str) -> Generator[Job]:
     try:
         yield job
     except (Unreachable, KeyboardInterrupt):
-        # Discard the cached connections, because this connection is lost, or was interrupted during a response.
+        # The connection to the job queue is lost, or Ctrl-C has left a response half read. Clear the cache, so that the
+        # next call reconnects.
         _get_cached_job_queue_finder.cache_clear()
         raise
 
@@ -140,6 +143,7 @@ class _QueueWatcher(core.InfoWatcher):
                 task_id for task_id in self._registered if job_id in (task_id, _array_id_of_task(task_id))
             }
             return
+        # Cache each task's state under submitit's id for the task.
         for task in tasks:
             task_id = f"{task['id'].partition('@')[0]}@{queue_node}"
             info = _convert_task_to_slurm_fields(task_id, task)
@@ -170,8 +174,8 @@ class ShoalJob(core.Job[Any]):
     def done(self, force_check: bool = False) -> bool:  # noqa: FBT001, FBT002 - submitit's signature
         if self.watcher.is_done(self.job_id, "force" if force_check else "standard"):
             return True
-        # If the job queue has never reported on this job, as on a machine without an agent, look for the result file
-        # instead.
+        # The job's state may be unknown, for example on a machine without an agent to ask. Then fall back to submitit's
+        # own check, which looks for the result file.
         return not self.get_info("cache") and super().done()
 
     def wait(self) -> None:
@@ -204,8 +208,9 @@ class ShoalJob(core.Job[Any]):
             # In a job with several processes, another process may have recorded the error.
             if trace := self._find_traceback_of_any_rank(int(info["NTasks"] or 0)):
                 return "error", trace
-            # Exit code 1 suggests a Python exception, whose result file may still be on its way through a file server.
-            # Any other exit code means a crash without a result file, so do not wait for one.
+            # Python exits with code 1 after an exception. The result file then probably exists, but a network file
+            # system may show it late. Any other exit code means a crash without a result file, so do not wait for the
+            # file.
             if info["ExitCode"] != "1":
                 self._results_timeout_s = 0
         try:
@@ -294,6 +299,7 @@ class ShoalExecutor(core.Executor):
             shutil.rmtree(staging)
             raise
 
+        # The job id is known now, so move each pickle to its final name.
         ids = [f"{number}@{queue_node}"] if count == 1 else [f"{number}_{index}@{queue_node}" for index in range(count)]
         jobs: list[core.Job[Any]] = [ShoalJob(self.folder, job_id, range(process_count)) for job_id in ids]
         for index, job in enumerate(jobs):
@@ -441,8 +447,8 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
         Raises:
             UncompletedJobError: the job was requeued, but its previous run declined to save a checkpoint.
         """
-        # A run that gets SIGTERM but declines to save a checkpoint leaves this marker file. shoal may requeue the job
-        # anyway, so the next run must see the marker and fail.
+        # shoal may requeue a job that has timed out, even if the job saved no checkpoint. Such a job must fail instead
+        # of starting over. So the run that timed out leaves this marker file, and the next run checks for it here.
         no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
         main_pid = os.getpid()
         if no_checkpoint_marker.exists():

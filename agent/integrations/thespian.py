@@ -39,14 +39,16 @@ if TYPE_CHECKING:
 
 __all__ = ["address_of", "create_actor", "join", "worker_of"]
 
-# The name of the Thespian capability whose value identifies an actor system.
+# The key of the Thespian capability in which shoal stores a unique name for each actor system. An actor is pinned to
+# one system by requiring that name.
 _SYSTEM_CAPABILITY = "shoal.system"
-# The name of the Thespian requirement whose value is the class of the actor to create.
+# The key under which the name of the user's actor class, such as "train.Trainer", is passed in Thespian's dict of
+# requirements.
 _CLASS_REQUIREMENT = "shoal.class"
 # Timeout in seconds for an actor to start and to reply to its first message.
 _START_TIMEOUT_SECONDS = 60.0
-# A new actor system often becomes known to shoal before Thespian's own cluster has registered it. This is the maximum
-# number of seconds to wait for Thespian to catch up.
+# Maximum seconds to retry creating an actor while Thespian finds no suitable actor system. shoal often learns of a new
+# actor system before Thespian does.
 _SYSTEM_DISCOVERY_SECONDS = 5.0
 
 
@@ -100,6 +102,7 @@ class _ClaimHolder(Actor):
         - a ShoalError.
         """
         me: Any = self
+        # Exit together with the user's actor, which releases the claim.
         if isinstance(message, ChildActorExited):
             me.send(me.myAddress, ActorExitRequest())
         if isinstance(message, Thespian_ActorStatus):
@@ -107,6 +110,7 @@ class _ClaimHolder(Actor):
         if not isinstance(message, tuple):
             return
 
+        # The message is the request to create the actor. Take over the claim, create the actor, and reply.
         self._claim, requirements, *worker_reply_to = cast("tuple[Any, ...]", message)
         try:
             self._claim.adopt(keeps_threads=True)
@@ -119,6 +123,7 @@ class _ClaimHolder(Actor):
             reply = error
         me.send(worker_reply_to[0] if worker_reply_to else sender, reply)
 
+        # If the user's actor could not be created, exit in order to release the claim.
         if not isinstance(reply, ActorAddress):
             me.send(me.myAddress, ActorExitRequest())
         elif worker_reply_to:
@@ -202,12 +207,14 @@ def create_actor(  # noqa: PLR0913 - each has a default
         NotReserved: no node with a published actor system has the requested resources free.
     """
     name = cls if isinstance(cls, str) else f"{cls.__module__}.{cls.__name__}"
-    if publish is not None and (problem := _reason_system_cannot_publish(system.capabilities)):
+    if publish is not None and (problem := _explain_why_actors_are_not_directly_reachable(system.capabilities)):
         raise BadArgument(f"an actor of this system cannot be published: {problem}", path="publish")
     with reserved(shoal, "thespian", None, wanted, publish, labels=labels) as (claim, handle):
+        # Pin the actor to the actor system on the claimed node.
         all_requirements = {**(requirements or {}), _SYSTEM_CAPABILITY: handle, _CLASS_REQUIREMENT: name}
         if publish is None:
             return _create_helper_actor_and_get_reply(system, _ClaimHolder, all_requirements, (claim, all_requirements))
+        # A published actor must outlive this program, so have a launcher on the claimed node create it.
         actor = _create_helper_actor_and_get_reply(system, _WorkerLauncher, all_requirements, (claim, all_requirements))
         claim.wait_until_worker_is_ready(shoal)
         return actor
@@ -244,7 +251,7 @@ def _format_actor_address(address: Any) -> str:
     return f"{host}:{port}"
 
 
-def _reason_system_cannot_publish(capabilities: Mapping[str, Any]) -> str:
+def _explain_why_actors_are_not_directly_reachable(capabilities: Mapping[str, Any]) -> str:
     """Returns why this system's actors cannot be reached directly at HOST:PORT, or "" if they can."""
     if capabilities.get("Thespian ActorSystem Name", "multiprocTCPBase") != "multiprocTCPBase":
         return "its base is not multiprocTCPBase"
@@ -282,8 +289,8 @@ def _create_helper_actor_and_get_reply(
             stop_actor.callback(endpoint.tell, actor, ActorExitRequest())
             reply = endpoint.ask(actor, message, _START_TIMEOUT_SECONDS)
             _raise_if_actor_failed_to_start(reply, cls, requirements)
-            # On success, keep the actor running. The exception is the short-lived launcher actor, whose only job was to
-            # create another actor.
+            # The actor has started, so cancel the callback that would stop it. A `_WorkerLauncher` is stopped anyway,
+            # because its only job was to create another actor.
             if cls is not _WorkerLauncher:
                 stop_actor.pop_all()
     return reply
@@ -295,7 +302,8 @@ def _raise_if_actor_failed_to_start(reply: Any, cls: type, requirements: Mapping
         raise DeadlinePassed(f"the actor did not start within {_START_TIMEOUT_SECONDS:.0f} s")
     if isinstance(reply, PoisonMessage):
         raise ShoalError(f"the actor failed to start: {reply.details}")  # pyright: ignore[reportUnknownMemberType]
-    # A text reply says why the user's actor cannot run on the claimed node.
+    # A helper actor that should create the user's actor replies with a string if it cannot, for example because the
+    # class fails to load. That string is the error message.
     if cls is not _SystemPublisher and isinstance(reply, str):
         raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], reply)
     if isinstance(reply, ShoalError):
