@@ -77,8 +77,9 @@ _ITEMS = {
 def _describe_struct_fields(module):
     """Describes the binary layout of each `struct.Struct` constant in a module, for the protocol's documentation.
 
-    For example, `_PEER = struct.Struct(">16sH") # id, port` gives `{"PEER": "id 16, port u16"}`. The field names come
-    from the trailing comment, and structs without such a comment are skipped.
+    The field names come from the comment at the end of the constant's line, and structs without such a comment are
+    skipped. For example, `_PEER = struct.Struct(">16sH")` with the comment "id, port" gives
+    `{"PEER": "id 16, port u16"}`.
     """
     layouts = {}
     for name, comment in re.findall(r"\n_(\w+) = struct\.Struct\(.*\)  # (.*)", inspect.getsource(module)):

@@ -260,7 +260,7 @@ class Pretend:
     def __init__(self, given):
         """Builds a fake file system and fake system calls, on which hardware detection can run in a test.
 
-        `given` holds the canned data. For example, the key "/proc/cpuinfo" gives a file's text, and "cmd:uname -m"
+        `given` holds the canned data. For example, the key "/proc/cpuinfo" gives a file's text, and "cmd:git --version"
         gives a command's output.
         """
         self.given = dict(given)
@@ -328,7 +328,7 @@ class Pretend:
         The canned result may also be an OS error or a timeout, which is raised. A command without a canned result
         raises ENOENT.
         """
-        # The test may have stored the result under "cmd:uname -m" or under "cmd:/usr/bin/uname -m", so try both forms.
+        # The result may be stored under "cmd:git --version" or under "cmd:/usr/bin/git --version", so try both forms.
         program_name = argv[0].rpartition("/")[2]
         keys = ("cmd:" + " ".join([program, *argv[1:]]) for program in (program_name, argv[0]))
         result = next((self.given[key] for key in keys if key in self.given), {"errno": "ENOENT"})

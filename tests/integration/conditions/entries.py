@@ -123,8 +123,8 @@ def _convert_to_library_arguments(function, client_arguments):
 def can_run_on_client_nodes(condition):
     """Returns True if the test case can be run on the node list that `Client.members()` returns.
 
-    That list does not say how much of each node's resources is already claimed. The placement library refuses requests
-    that need this information, so their test cases are excluded.
+    The nodes in that list lack the details of their resource claims. The placement library refuses requests that need
+    these details, so the test cases with such requests are excluded.
     """
     return condition.way not in ("amount of a Task", "amount in a field", "model of a map")
 

@@ -25,9 +25,9 @@ LABELS = {
     "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
     "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
-    # The node "nas" is configured to accept only work that explicitly asks for it. It gets the best hardware and a rack
-    # of its own, which makes it attractive to placement. If shoal ignored the restriction, ordinary work would
-    # therefore land on "nas", and a test would fail.
+    # The node "nas" is configured to accept only work that explicitly asks for it. No node has better hardware, and
+    # "nas" has a rack of its own. If shoal ignored the restriction, some ordinary work would therefore land on "nas",
+    # and a test would fail.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
 # Extra configuration sections for some of the agents, by node name.
@@ -82,8 +82,8 @@ class Condition(NamedTuple):
 class Outcome(NamedTuple):
     """The result of a request for nodes in a test: the names of the chosen nodes, and the warnings that shoal gave.
 
-    If the request asked for three copies of the work, `names` has three entries. `warnings` is None for calls that have
-    no way to return warnings.
+    A successful request for three copies of the work gives three `names`. `warnings` is None for calls that have no way
+    to return warnings.
     """
 
     names: Sequence[str]

@@ -74,8 +74,8 @@ def requirement_conditions():
 def _requirement_as_argument_conditions():
     """Yields test cases that pass a requirement such as "rack=b" as text, as a parsed object, or inside a task.
 
-    shoal must choose the same nodes for each form. A test case consists of the name of its form, the request's
-    arguments, and a predicate for the correct nodes.
+    shoal must obey the requirement in each form. A test case consists of the name of its form, the request's arguments,
+    and a predicate for the correct nodes.
     """
     for text, is_correct_node in (WORDS | TERMS).items():
         parsed = parse_requirement(text)
@@ -265,8 +265,8 @@ def _fallback_conditions():
         yield Condition("fallback", arguments, make_equality_predicate("rack", rack))
 
     # Test that a fallback requirement does not override the hardware in a task's description. Rack y does not exist, so
-    # shoal tries the fallbacks, rack b and then rack c. Only rack c has an L40 GPU or an arm64 CPU, so shoal must skip
-    # rack b.
+    # shoal tries the fallbacks, rack b and then rack c. Rack c has an L40 GPU and an arm64 CPU. Rack b has neither, so
+    # shoal must skip rack b.
     for description in ("train on an L40", "compile it on arm64"):
         arguments = {"task": description, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
         yield Condition(f"fallback beside {description}", arguments, make_equality_predicate("rack", "c"))

@@ -38,7 +38,8 @@ class Liar:
         self._chance = Random(seed)
         self._until = until
         self.told = Counter()
-        """A counter of the forged messages, by the name of the method that sends them, such as "_forge_cordon"."""
+        """How often each kind of forgery was chosen, by the name of the method that sends it, such as "_forge_cordon".
+        """
         self.peak = 0
         """The largest number of actions, such as sending a packet, that one forged member table has made a node take.
         """

@@ -13,7 +13,8 @@ import openai
 
 CLIENT = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0, timeout=90)
 # Each pair describes one client thread: (tokens per response, whether to stream). The 60-token responses test
-# connection draining: they outlast the 2 s that shoal usually waits before it stops a server.
+# connection draining. They outlast the 2 s that shoal usually waits between taking a server out of the routing and
+# stopping that server.
 CALLERS = [(3, False), (3, True), (60, False), (60, True)]
 stopping = threading.Event()
 

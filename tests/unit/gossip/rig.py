@@ -36,11 +36,10 @@ class Rig:
         self.parts.merger.merge_sender_status(self.kit.speaker(number), self.kit.address(number), now)
 
     def hear_of(self, number, rank=Rank.ALIVE, *, now=0.0, age=None, **row):
-        """Simulates second-hand gossip: a third node tells the node under test that node `number` is in the state
-        `rank`.
+        """Simulates second-hand gossip: a third node tells the node under test about the state of node `number`.
 
-        The state is alive, suspect, dead or left. The result says whether the update was new, already known, outdated
-        or ignored.
+        `rank` is that state: alive, suspect, dead or left. The result says whether the update was new, already known,
+        outdated or ignored.
         """
         return self.parts.member_updater.merge_row(self.kit.row(number, rank, **row), self.kit.id(255), now, age)
 

@@ -96,7 +96,8 @@ def steps(text, *, big=False, left_to=None):
     A page can tag a code block with an HTML comment before it. By default, blocks with these two tags are skipped:
 
     - "big" marks a heavy example. Pass `big=True` to run these blocks instead of the ordinary ones.
-    - "tested in FILE" marks an example that another test runs. That test passes its FILE as `left_to`.
+    - "tested in FILE" marks an example that another test runs. That test passes its FILE as `left_to`, which skips all
+      other blocks.
     """
     blocks = pages.blocks(text)
     for block, next_block in zip(blocks, [*blocks[1:], None], strict=False):
