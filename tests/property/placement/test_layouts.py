@@ -96,7 +96,7 @@ class Case:
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-def test_gang_scheduling_finds_the_best_valid_node_assignment_whenever_any_exists(strategy):
+def test_gang_scheduling_finds_a_valid_node_assignment_whenever_any_exists(strategy):
     granted = 0
     for seed in range(300):
         case = Case(seed)

@@ -51,7 +51,7 @@ def test_only_processes_started_during_a_claim_count_as_holding_the_gpu():
         (False, "host", [], False, False),
     ],
 )
-def test_local_agents_liveness_is_decided_by_its_socket_before_gossip(
+def test_embedded_agents_liveness_is_decided_by_its_socket_if_it_shares_the_namespace(
     is_embedded, namespace, beacons, is_living, has_ended
 ):
     neighbour = NeighbourAgent("n", 1, OwnershipPayload(is_embedded=is_embedded, namespace=namespace), is_living)

@@ -60,7 +60,7 @@ def test_grants_of_a_dead_agent_or_of_this_agents_previous_run_are_not_subtracte
         ({"granted": 150, "ram_limit_mb": 200, "cgroups": "mine"}, 150),
     ],
 )
-def test_agent_in_a_cgroup_loses_memory_to_other_agents_only_when_the_machine_is_full(other, amount):
+def test_agent_in_a_cgroup_loses_memory_only_to_claims_in_its_cgroup_or_on_a_full_machine(other, amount):
     me = resident("me", ram_limit_mb=200, cgroups="mine")
     assert subtracted(me, resident("service", **other)).get("memory", 0) == amount
 

@@ -315,7 +315,7 @@ def test_update_warns_about_a_standby_with_an_old_command_once_the_revision_is_s
         (None, False, ", or if this is a new command, add --update"),
     ],
 )
-def test_outdated_standby_supervisor_is_not_advised_to_undo_the_update(revision, was_first, more):
+def test_outdated_standby_supervisor_suggests_the_update_flag_only_if_its_command_may_be_new(revision, was_first, more):
     me = supervisor("me", 1, 1, revision=revision.number if revision else 0, digest="old")
     both = [me, supervisor("c", 1, 1, digest="older"), supervisor("z", 2, 1, revision=2, digest="new")]
     scene = Scene(1, supervisors=[me] if was_first else both, revision=revision, digest="old")

@@ -249,7 +249,7 @@ def test_missing_nacks_add_a_local_health_penalty_only_if_other_packets_still_ar
     assert rig.node.health == 4 + change
 
 
-def test_member_that_keeps_ignoring_indirect_ping_requests_adds_only_one_local_health_penalty(rig):
+def test_repeatedly_missing_nack_adds_a_local_health_penalty_only_if_the_member_sent_other_packets(rig):
     for now, health in [(1.0, 3), (3.0, 4)]:
         probe = rig.begin(now=now)
         rig.hear_from(3, now + 0.1)

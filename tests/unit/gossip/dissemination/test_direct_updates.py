@@ -119,7 +119,7 @@ def test_a_direct_update_is_sent_to_32_members_at_a_time(kit, among):
     assert len({to for effects in slices for _, to in sent(kit, effects)}) == 70
 
 
-def test_urgent_update_reaches_all_40_members_without_waiting_for_a_delayed_update(kit, among):
+def test_urgent_update_in_a_40_member_cluster_does_not_wait_for_a_delayed_update(kit, among):
     node = among(40)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]

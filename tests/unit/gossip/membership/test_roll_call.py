@@ -60,7 +60,7 @@ def receive_nack(kit, node, request, relay, now):
     node.receive(kit.frames.wrap(nack), relay, now)
 
 
-def test_any_suspicion_makes_a_node_probe_the_next_three_nodes_by_id_at_once(kit, node, suspect):
+def test_suspicion_of_a_distant_member_makes_a_node_probe_the_next_three_nodes_by_id_at_once(kit, node, suspect):
     (timer,) = wakes(suspect(40, 10.0), Purpose.ROLL_CALL)
     assert timer.after == 0
     assert pinged(kit, node.wake(timer.token, 10.0)) == [2, 3, 4]

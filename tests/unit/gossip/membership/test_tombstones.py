@@ -76,7 +76,7 @@ def test_node_forgets_an_ephemeral_member_five_probe_intervals_after_the_member_
     assert (rig.next_gossip().ages, rig.entry(2).ended_at) == (((kit.id(2), DAY),), 110.0 - DAY)
 
 
-def test_node_drops_the_oldest_records_of_departed_ephemeral_members_above_the_limit(kit, monkeypatch):
+def test_limit_on_departed_ephemeral_members_keeps_the_newest_and_the_possibly_partitioned(kit, monkeypatch):
     monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", 2)
     rig = Rig(kit, ())
     rig.let_die(2, 1.0, section_versions=TRANSIENT)
@@ -127,7 +127,7 @@ def test_node_gossips_a_forget_command_before_other_updates(kit, rig):
         pytest.param(Rank.DEAD, 100, DAY, False, False, id="the member has not left"),
     ],
 )
-def test_node_forgets_a_dead_member_when_gossip_backdates_the_death_by_a_day(
+def test_node_forgets_a_member_that_left_when_gossip_backdates_the_departure_by_a_day(
     rig, rank, now, age, was_paused, is_forgotten
 ):
     rig.let_die(2, 0.0)

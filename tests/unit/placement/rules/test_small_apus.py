@@ -62,7 +62,7 @@ def test_an_unlabelled_apu_is_not_ranked_down_as_a_small_apu(decided):
         ("card mini1 mini2", 1000, "", "card mini"),
     ],
 )
-def test_multi_gpu_claim_mixes_vendors_only_to_keep_a_discrete_gpu(
+def test_multi_gpu_claim_prefers_one_vendor_unless_that_gives_up_a_discrete_or_preferred_gpu(
     decided, now, strategy, names, milli, preferred, expected
 ):
     decision = decided(names.split(), Task(demand=Demand(gpu_milli=milli)), preferred, pick=Pick.PACK)
