@@ -50,7 +50,8 @@ class AgentSilenceTracker:
         A timeout alone could mislead: after this process was suspended, the agent's messages may be waiting unread in
         the socket. So the silence must also be confirmed by several calls of this method, with pauses between them.
 
-        True means that `is_outdated` can be trusted. After False, the caller must sleep briefly and call again.
+        True means that `is_outdated` can be trusted. After False, the caller must sleep for `CHANCE_SECONDS` and call
+        again.
         """
         # Count this call as a confirmation of the silence, if enough time has passed since the previous confirmation.
         if now >= self._next_check_at:

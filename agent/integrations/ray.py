@@ -216,7 +216,7 @@ def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads:
             serve(claim)
 
     # The GPUs must be selected before Ray unpickles the user's class. Ray unpickles base classes in order, so put a
-    # dummy base class first, whose unpickling selects the GPUs.  Ray's `runtime_env` is no alternative: tasks that the
+    # dummy base class first, whose unpickling selects the GPUs. Ray's `runtime_env` is no alternative: tasks that the
     # actor starts on other nodes would inherit the selection.
     select_gpus = _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))
     first_base = type("Selecting", (), {"_shoal": select_gpus})

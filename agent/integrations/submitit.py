@@ -48,7 +48,7 @@ _SLURM_STATE_NAMES = {
     "waiting": "PENDING", "running": "RUNNING", "done": "COMPLETED", "failed": "FAILED", "timeout": "TIMEOUT",
     "cancelled": "CANCELLED", "lost": "NODE_FAIL",
 }  # fmt: skip
-# The executor's parameters that only shoal has.  A name here must differ from all parameters of submitit's built-in
+# The executor's parameters that only shoal has. A name here must differ from all parameters of submitit's built-in
 # executors, such as Slurm's. If the names clashed, `AutoExecutor` would pass the parameter to shoal, and no longer to
 # the built-in executor.
 _PLACEMENT_PARAMETERS = ("require", "node", "avoid", "ttl")
@@ -447,8 +447,9 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
         Raises:
             UncompletedJobError: the job was requeued, but its previous run declined to save a checkpoint.
         """
-        # shoal may requeue a job that has timed out, even if the job saved no checkpoint. Such a job must fail instead
-        # of starting over. So the run that timed out leaves this marker file, and the next run checks for it here.
+        # shoal may requeue a job that got SIGTERM, for example at its time limit, even if the job saved no checkpoint.
+        # Such a job must fail instead of starting over. So a run that saves no checkpoint leaves this marker file, and
+        # the next run checks for it here.
         no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
         main_pid = os.getpid()
         if no_checkpoint_marker.exists():

@@ -102,7 +102,7 @@ class _ClaimHolder(Actor):
         - a ShoalError.
         """
         me: Any = self
-        # Exit together with the user's actor, which releases the claim.
+        # Exit when the user's actor has exited, so that the claim is released.
         if isinstance(message, ChildActorExited):
             me.send(me.myAddress, ActorExitRequest())
         if isinstance(message, Thespian_ActorStatus):
