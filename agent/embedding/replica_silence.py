@@ -15,7 +15,7 @@ from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
 # Minimum seconds between two checks for a new message from a silent agent. The pause gives the background reader time
 # to read any message that is waiting in the socket.
-CHANCE_SECONDS = 0.05
+SILENCE_CHECK_INTERVAL_SECONDS = 0.05
 # Number of checks that must find no new message from the agent, before the cached nodes count as outdated. One check is
 # not enough, because a program that was suspended may not have read its socket yet.
 _REQUIRED_SILENT_CHECKS = 20
@@ -56,7 +56,7 @@ class AgentSilenceTracker:
         # Count this call as a confirmation of the silence, if enough time has passed since the previous confirmation.
         if now >= self._next_check_at:
             self._silent_check_count += 1
-            self._next_check_at = now + CHANCE_SECONDS
+            self._next_check_at = now + SILENCE_CHECK_INTERVAL_SECONDS
         # The last message is recent enough, so the cache is not outdated.
         if now - self.since < OUTDATED_SECONDS:
             return True

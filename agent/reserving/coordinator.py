@@ -31,7 +31,7 @@ from .cancelled_workers import CancelledWorkers, NeededCapacity
 from .claim_lookup import call_nodes, is_claim_stopping, nodes_with_claims
 from .local_agent import RequestingAgent
 from .node_client import CLEANUP_TIMEOUT_SECONDS, NodeClient, RunCall, StartTask
-from .node_renewals import NodeRenewals
+from .node_renewals import LeaseRenewalScheduler
 from .pending_searches import PendingSearches
 from .request import NodeRefusal, ReserveOutcome, ReserveRequest
 from .search import ClaimSearch
@@ -106,7 +106,7 @@ class ClaimCoordinator:
         self.signals: ClaimSignals = ClaimSignals()
         self.waitlist: Waitlist = Waitlist(self.node_client, self.signals, self._could_ever_fit)
         self._pending_searches = PendingSearches(self.node_client)
-        self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
+        self._renewals: WeakValueDictionary[str, LeaseRenewalScheduler] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
         """For each set of identical requests of one user, the object that keeps their searches in FIFO order."""
         self._ended_waits_by_uid: dict[int, deque[tuple[float, float]]] = {}
@@ -121,10 +121,10 @@ class ClaimCoordinator:
         self._cancel_reports: dict[tuple[int, str], Callable[[], Awaitable[None]] | None] = {}
         """For each running request, the callback that reports a cancellation to its client, by uid and claim id."""
 
-    def renewals_for_node(self, node_id: str) -> NodeRenewals:
+    def renewals_for_node(self, node_id: str) -> LeaseRenewalScheduler:
         """Returns the object that sends all of this agent's lease renewals to a node, and creates it if needed."""
         if (renewals := self._renewals.get(node_id)) is None:
-            renewals = self._renewals[node_id] = NodeRenewals(self.node_client, node_id)
+            renewals = self._renewals[node_id] = LeaseRenewalScheduler(self.node_client, node_id)
         return renewals
 
     def cancellable_requests(self) -> Iterator[WaitingRequest]:
@@ -258,7 +258,7 @@ class ClaimCoordinator:
             outcome = await self._search_within_concurrency_limit(request, wait, started_at, request)
         else:
             search = partial(self._search_for_free_nodes_before_queueing, request, wait, started_at, waiter)
-            outcome = await self._pending_searches.run_cancellable(request, waiter, search)
+            outcome = await self._pending_searches.run_cancellable_node_search(request, waiter, search)
         if outcome is not None:
             return outcome
         waiter = attrs.evolve(waiter, deadline=started_at + wait.seconds)

@@ -1,4 +1,4 @@
-"""`NodeRenewals`: one task that sends the renewals of all claims on one node, many in each call.
+"""`LeaseRenewalScheduler`: one task that sends the renewals of all claims on one node, many in each call.
 
 This module schedules the renewals, and passes each answer on. `renewer` decides what an answer means.
 """
@@ -55,7 +55,7 @@ _AGENT_CALLER = Caller(-1, frozenset(), Level.ADMIN)
 class ScheduledLease:
     """The schedule for renewing the lease of one claim. `arguments` are sent to the node in each `renew` call."""
 
-    renewals: NodeRenewals
+    renewals: LeaseRenewalScheduler
     caller: Caller
     arguments: Mapping[str, Any]
     on_result: Callable[[ScheduledLease, Answer | ShoalError, float], None] | None = None
@@ -86,7 +86,7 @@ class ScheduledLease:
         return self.due_at if self.awaits_first_renewal else self.expires_at
 
 
-class NodeRenewals:
+class LeaseRenewalScheduler:
     """Sends the scheduled lease renewals to one node, in a task that runs while any renewal is scheduled."""
 
     def __init__(self, node_client: NodeClient, node_id: str) -> None:

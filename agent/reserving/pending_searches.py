@@ -32,7 +32,7 @@ class PendingSearches:
         self._entries: dict[tuple[int, str], _PendingSearch] = {}
         """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 
-    async def run_cancellable(
+    async def run_cancellable_node_search(
         self,
         request: ReserveRequest,
         waiter: QueuedClaimRequest,

@@ -620,7 +620,7 @@ class QueuePlan:
     def _explain_wait_for_eviction(self, ticket: QueueTicket, eviction_set: EvictionSet | None) -> str:
         """Returns a message that names the on-demand workers that a request is waiting for, or "" if there are none."""
         if eviction_set is not None and eviction_set.candidates:
-            return eviction_set.wait_reason
+            return eviction_set.message_naming_awaited_workers
         # No worker can be evicted for this request yet. But a job may evict a worker that has been idle for long
         # enough, so look for workers that could become evictable in that way.
         position = self.position(ticket)

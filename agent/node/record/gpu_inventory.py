@@ -76,7 +76,7 @@ class _KnownGpu:
     The message is empty if the GPU was removed on purpose, or disappeared together with its whole driver.
     """
 
-    def updated_as_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
+    def after_scan_found_gpu(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
         """Returns this GPU's history, updated after a scan has found the GPU.
 
         A GPU that has dropped out at least twice is flapping. It must keep responding for a probation period before it
@@ -103,7 +103,7 @@ class _KnownGpu:
             self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
         )
 
-    def updated_as_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
+    def after_scan_missed_gpu(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         """Returns this GPU's history, updated after a scan has failed to find the GPU.
 
         The GPU is taken out of service. But if `fault`, the driver's error, may be transient, that happens only after
@@ -286,7 +286,7 @@ class GpuInventory:
             gpu = next(filter(entry.is_same_gpu, unmatched), None)
             if gpu is not None:
                 unmatched.remove(gpu)
-                entries.append(entry.updated_as_detected(gpu, now, skip_probation=skip_probation))
+                entries.append(entry.after_scan_found_gpu(gpu, now, skip_probation=skip_probation))
             elif missing := _update_or_forget_missing_gpu(entry, scan, now, is_operator_scan=skip_probation):
                 entries.append(missing)
         return entries, unmatched
@@ -370,7 +370,7 @@ def _update_or_forget_missing_gpu(
     # GPU was removed on purpose.
     if fault is None and not is_planned and not is_operator_scan:
         fault_message = _describe_gpu_disappearance(scan, entry)
-    return attrs.evolve(entry.updated_as_missing(fault, now, is_planned=is_planned), loss=fault_message)
+    return attrs.evolve(entry.after_scan_missed_gpu(fault, now, is_planned=is_planned), loss=fault_message)
 
 
 def _assign_unique_gpu_indexes(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:

@@ -68,7 +68,7 @@ class ChangeQueue:
                 change = _StateChangeInProgress(planned)
                 self._running_change = change
                 if planned.store is not None:
-                    await write_in_thread(change.store)
+                    await write_in_thread(change.write_to_disk_once)
                 self._finish_running_change()
         return change.result()  # pyright: ignore[reportPossiblyUnboundVariable] - the shielded block always completes
 
@@ -79,7 +79,7 @@ class ChangeQueue:
         """
         self._finish_running_change()
         change = _StateChangeInProgress(plan())
-        change.finish()
+        change.write_to_disk_and_apply()
         return change.result()
 
     async def wait_until_empty(self) -> None:
@@ -93,7 +93,7 @@ class ChangeQueue:
         change = self._running_change
         if change is not None:
             self._running_change = None
-            change.finish()
+            change.write_to_disk_and_apply()
 
 
 class _StateChangeInProgress(Generic[Result]):
@@ -111,7 +111,7 @@ class _StateChangeInProgress(Generic[Result]):
         """The exception from writing the change to disk, or from applying it in memory."""
         self._result: Result
 
-    def store(self) -> None:
+    def write_to_disk_once(self) -> None:
         """Writes the change to disk, at most once. If two threads call this, the second waits for the first."""
         with self._store_lock:
             if self._has_tried_to_store or self._planned.store is None:
@@ -122,9 +122,9 @@ class _StateChangeInProgress(Generic[Result]):
             except Exception as error:  # noqa: BLE001 - the method `result` raises the error later
                 self._error = error
 
-    def finish(self) -> None:
+    def write_to_disk_and_apply(self) -> None:
         """Writes the change to disk unless that was already tried, and then applies it if the write succeeded."""
-        self.store()
+        self.write_to_disk_once()
         if self._error is None:
             try:
                 self._result = self._planned.apply()
