@@ -18,6 +18,7 @@ PAGES = (
 
 # A module with its folder and without `.py`, such as `cluster/roster`. test_tables.py checks the paths with `.py`.
 MODULE = re.compile(r"`((?:\w+/)+\w+)`")
+FILE = re.compile(r"`((?:\w+/)*\w+\.py)`")
 # A name, perhaps dotted, and perhaps with the arguments of a call.
 NAME = re.compile(r"`@?([A-Za-z_][\w.]*)(?:\([^`]*\))?`")
 # A name that is followed by its place, as in "`show` in `api/calls/nodes.py`".
@@ -68,7 +69,9 @@ def missing_names(text):
     ]
     for name in NAME.findall(text):
         is_file = name.rpartition(".")[2] in FILE_SUFFIXES
-        if LOOKS_LIKE_CODE.search(name) and not is_file and not is_defined(name):
+        # Many modules use the same private names, so only the files that the page names count for those.
+        places = FILE.findall(text) if name.startswith("_") else [""]
+        if LOOKS_LIKE_CODE.search(name) and not is_file and not any(is_defined(name, place) for place in places):
             missing.append(name)
     missing += [f"{name} in {place}" for name, place in NAME_WITH_PLACE.findall(text) if not is_defined(name, place)]
     return missing
@@ -87,6 +90,7 @@ def test_page_names_only_code_that_exists(page):
         ("`cluster/roster`, `Roster.view` and `show` in `api/calls/nodes.py`", []),
         ("`cluster/rooster`", ["cluster/rooster"]),
         ("`see_the_rooster()`", ["see_the_rooster"]),
+        ("`_LABEL_ROWS`, near `cluster/roster.py`", ["_LABEL_ROWS"]),
         ("`Roster.try_allocate`", ["Roster.try_allocate"]),
         ("`try_allocate` in `cluster/roster.py`", ["try_allocate in cluster/roster.py"]),
     ],

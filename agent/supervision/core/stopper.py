@@ -112,7 +112,7 @@ class WorkerStopper:
         """Stops a worker, and logs why. If it has failed without ever being stable, that counts against its node."""
         has_failed = cause in _FAILURE_CAUSES
         if has_failed and not observed.is_stable:
-            self._tracker.record_failure(observed.worker.node_id, observed.revision, now)
+            self._tracker.record_failure_before_stable(observed.worker.node_id, observed.revision, now)
         if cause is StopCause.HEALTH_TIMEOUT:
             self._next_overdue_stop_at = now + self._start_timeout_s
         observed.stop_sent_at = now

@@ -142,7 +142,7 @@ class WorkerTracker:
             self._report_worker_lost_with_node(worker, unavailability)
         elif self._is_misconfigured_on_demand_worker(observed, stop_reason):
             self._outbox.add(failure_event(f"{describe_worker(worker)} {observed.logged_advice}"))
-            self.record_failure(worker.node_id, observed.revision, now)
+            self.record_failure_before_stable(worker.node_id, observed.revision, now)
         elif stop_reason:
             self._outbox.log(f"{describe_worker(worker)} {stop_reason}")
             self._on_demand.record_why_node_stopped_worker(observed, stop_reason)
@@ -185,7 +185,7 @@ class WorkerTracker:
         elif self._on_demand.is_on_demand:
             self._on_demand.handle_vanished_worker(observed, now)
         else:
-            self.record_failure(worker.node_id, observed.revision, now, has_served=observed.has_served)
+            self.record_failure_before_stable(worker.node_id, observed.revision, now, has_served=observed.has_served)
             if observed.is_handed_over and not observed.has_served:
                 # Report the failure here, because an actor has no job or exception that would report it.
                 self._outbox.add(failure_event(f"an actor did not finish loading on {worker.node}; see its log there"))
@@ -199,7 +199,9 @@ class WorkerTracker:
         is_newer_supervisor_active = role.is_outdated and not role.is_active
         return was_surplus or has_reached_time_limit or has_other_revision or is_newer_supervisor_active
 
-    def record_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
+    def record_failure_before_stable(
+        self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False
+    ) -> None:
         """Records that a worker has failed before it became stable. That may cause a backoff, or abort an update."""
         if self._on_demand.is_on_demand:
             self._on_demand.record_failed_load(node_id, revision, now)
@@ -215,7 +217,7 @@ class WorkerTracker:
                 self._starter.withdraw_starts(start, unavailability=unavailability)
             elif self._starter.seconds_pending(start, now) >= self._start_timeout_s:
                 self._starter.withdraw_starts(start, has_timed_out=True)
-                self.record_failure(start.node_id, self._role.revision, now)
+                self.record_failure_before_stable(start.node_id, self._role.revision, now)
 
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> None:
         """Records and logs a failed worker launch, so that the next launch backs off or avoids the node."""
@@ -230,7 +232,7 @@ class WorkerTracker:
             self._on_demand.record_failed_load(failure.node_id, self._role.revision, now, failure)
             self._starter.reset_search_timers()
         else:
-            self.record_failure(start.node_id, self._role.revision, now)
+            self.record_failure_before_stable(start.node_id, self._role.revision, now)
             if start.node_id is None:
                 # The launch went through the wait queue, so also record the failure for the node on which it ended up.
                 self._failures.record_failed_load(failure.node_id, now)

@@ -99,4 +99,5 @@ def test_each_option_of_an_entry_point_is_listed():
     for kind in (placement.Task, placement.Options, placement.Demand):
         options |= set(attrs.fields_dict(kind))
     stated = {name for condition in CONDITIONS for name in names_in(condition.given)}
-    assert options - stated - set(" ".join(OTHER_OPTIONS.values()).split()) == set()
+    unlisted = options - stated - set(" ".join(OTHER_OPTIONS.values()).split())
+    assert unlisted == set(), "add a condition to ways.py, or list the option in OTHER_OPTIONS of this file"
