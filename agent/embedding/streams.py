@@ -24,7 +24,7 @@ from ..client.protocol import (
     STREAM_END_TIMEOUT_SECONDS,
     StreamEventReassembler,
 )
-from ..errors import ShoalError, Unreachable, UsageError, wrap_unexpected_error
+from ..errors import ShoalError, Unreachable, UsageError, unexpected
 from ..log import Log
 
 log: Log = Log("shoal.agent")
@@ -114,9 +114,7 @@ class InProcessApiStream:
                     self._error = error
                 except Exception as error:
                     log.exception("api.call_failed", call=call)
-                    self._error = wrap_unexpected_error(
-                        error, "the agent failed to handle this call; its log has the details"
-                    )
+                    self._error = unexpected(error, "the agent failed to handle this call; its log has the details")
 
         self._task = CancellableSystemTask(run_handler)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..errors import missing_libraries_error
+from ..errors import missing_extra
 
 
 def make_missing_library_error(feature: str, package: str) -> ModuleNotFoundError:
@@ -10,5 +10,5 @@ def make_missing_library_error(feature: str, package: str) -> ModuleNotFoundErro
 
     The error is a ModuleNotFoundError, because that is what programs catch when they import optional modules.
     """
-    error = missing_libraries_error(feature, package)
+    error = missing_extra(feature, package)
     return ModuleNotFoundError(f"{error.message}; {error.hint}", name=package)

@@ -44,7 +44,8 @@ def encode_server_rows(
     model_rows_by_server: dict[EngineServer, list[Any]] = {}
     for server in servers:
         # Allow 2 more bytes, because the msgpack header of the list of models grows when the list gets long.
-        bytes_left -= encoded_size([server.engine, server.url, []]) + 2
+        empty_server_row: list[Any] = [server.engine, server.url, []]
+        bytes_left -= encoded_size(empty_server_row) + 2
         if bytes_left >= 0:
             model_rows_by_server[server] = []
 

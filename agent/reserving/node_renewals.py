@@ -18,7 +18,7 @@ import trio
 from ...capabilities.record.release_features import is_older
 from ...placement.nodes.node_record import NodeRecord
 from ..callers.caller import Caller, Level
-from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error
+from ..errors import Refused, ShoalError, TryAgain, unexpected
 from ..log import Log
 from ..protocol.frames import Answer
 from .node_client import NodeClient
@@ -259,4 +259,4 @@ def _as_shoal_error(error: Exception) -> ShoalError:
     if isinstance(error, ShoalError):
         return error
     log.exception("api.call_failed", call="renew")  # noqa: LOG004 - called in an `except` block
-    return wrap_unexpected_error(error, "the agent failed to renew the claim; its log has the details")
+    return unexpected(error, "the agent failed to renew the claim; its log has the details")

@@ -81,7 +81,7 @@ class ViewRefresher:
 
         A node is skipped if the rate limit would delay the call to it for too long.
         """
-        uncovered = {node.node_id: node for node in nodes}
+        uncovered: dict[str, NodeRecord] = {node.node_id: node for node in nodes}
         rounds: list[_NodeQueryBatch] = []
         now = trio.current_time()
 

@@ -25,6 +25,7 @@ NAME = re.compile(r"`@?([A-Za-z_][\w.]*)(?:\([^`]*\))?`")
 NAME_WITH_PLACE = re.compile(r"`([A-Za-z_][\w.]*)`\s+(?:in\s+|of\s+|\()`((?:\w+/)*\w+\.py|(?:\w+/)+)`")
 # Other words in code marks, such as `pack` or `ulimit`, cannot be told from values and programs.
 LOOKS_LIKE_CODE = re.compile(r"_|^[A-Z][a-z]")
+NAMES_FROM_ELSEWHERE = ("_replace", "_total")  # a method of named tuples, and a suffix of metrics
 FILE_SUFFIXES = ("py", "md", "toml", "json", "txt", "c", "sock")
 
 
@@ -67,7 +68,7 @@ def missing_names(text):
         if not any(f"/{module}.py" in path or f"/{module}/" in path for path in sources())
         if not (TREE / module).exists() and not module.startswith((".venv/", "dist/"))
     ]
-    for name in NAME.findall(text):
+    for name in sorted(set(NAME.findall(text)).difference(NAMES_FROM_ELSEWHERE)):
         is_file = name.rpartition(".")[2] in FILE_SUFFIXES
         # Many modules use the same private names, so only the files that the page names count for those.
         places = FILE.findall(text) if name.startswith("_") else [""]

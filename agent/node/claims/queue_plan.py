@@ -119,7 +119,7 @@ class QueueTicket:
         return self.size > 1 and not self.is_before_0_3
 
 
-class _BackfillReservation(NamedTuple):
+class _HeldBackResources(NamedTuple):
     """A backfill reservation: the resources that are held for a waiting request, and its expected start time."""
 
     ticket: QueueTicket
@@ -140,7 +140,7 @@ class QueuePosition(NamedTuple):
     stock: Stock
     ahead: int = 0
     turns: tuple[tuple[QueueTicket, ResourcesAtTime], ...] = ()
-    reservations: tuple[_BackfillReservation, ...] = ()
+    reservations: tuple[_HeldBackResources, ...] = ()
 
     def free_resources_until(self, end: float) -> Stock:
         """Returns the free resources for work that ends by the time `end`.
@@ -382,7 +382,7 @@ class QueuePlan:
         last_start = starts[-1]
         starts_at = max(last_start.at, ticket.others_start)
         allocations = tuple(start.amounts for start in starts)
-        reservation = _BackfillReservation(ticket, starts_at, last_start.is_certain, allocations)
+        reservation = _HeldBackResources(ticket, starts_at, last_start.is_certain, allocations)
         self._end_of_queue = self._end_of_queue._replace(reservations=(*position.reservations, reservation))
 
     def _forecast_start_times_after_eviction(
