@@ -19,8 +19,9 @@ ChangeKind = Literal[
 class Change(NamedTuple):
     """One change of the cluster, with the state of the node after the change.
 
-    `token` is the position in the stream after this change; pass it to `watch` as `resume` to continue from there. The
-    meaning of `keys` and `detail` depends on `kind`. `at` is the Unix time of the change.
+    `token` is the stream position after this change; pass it to `watch` as `resume`.
+    `keys` and `detail` depend on `kind`.
+    `at` is the change's Unix time.
     """
 
     kind: ChangeKind

@@ -51,11 +51,11 @@ class Explanation(ViewSummaryMixin, RawResponseMixin):
     The lists may be truncated, but the counts cover all nodes. The listed nodes have no labels; use `show(node)` for
     those.
 
-    - `verdict` is one of: fits, busy (waiting can help), gone (only nodes that are down would fit), infeasible (no
-      known node can ever fit) and unknown.
-    - `relax` and `hints` suggest changes to the request.
-    - `asked` is the node that was passed to `explain(node=...)`, with the reasons that apply to it.
-    - `rank` is the position of that node among the nodes that fit, starting at 1.
+    `verdict` is fits, busy (waiting can help), gone (only nodes that are down would fit), infeasible (no known node can
+    ever fit) or unknown.
+    `relax` and `hints` suggest changes to the request.
+    `asked` is the node passed to `explain(node=...)`, with the reasons that apply to it.
+    `rank` is that node's position among the nodes that fit, starting at 1.
     """
 
     verdict: str

@@ -15,11 +15,11 @@ from .picture import Picture, ViewSummaryMixin
 class Worker(NamedTuple):
     """One published instance of a service. `handle` says how to reach the worker, and `node` names its node.
 
-    - `state` is ready, draining, suspect or starting.
-    - `user` is the user who has the worker's claim or, if there is no claim, the user who published the worker.
-    - `started` is when the worker was first published, in Unix milliseconds by its node's clock.
-    - `draining` is True if the worker's node is being drained, whatever the `state`.
-    - `claim_id` is None if the worker has no claim.
+    `state` is ready, draining, suspect or starting.
+    `user` owns the worker's claim or, without a claim, published the worker.
+    `started` is when the worker was first published, in Unix milliseconds by its node's clock.
+    `draining` is True if the worker's node is being drained, whatever the `state`.
+    `claim_id` is None if the worker has no claim.
 
     Both `user` and `started` are None if the worker's node does not report them.
     """
