@@ -19,9 +19,9 @@ import trio
 from ..api.registry import Answer, Api, Stream
 from ..callers.caller import Caller
 from ..client.protocol import (
+    ENDING_SECONDS,
     INITIAL_STREAM_CREDIT,
     RESOURCE_HOLDING_CALLS,
-    STREAM_END_TIMEOUT_SECONDS,
     StreamEventReassembler,
 )
 from ..errors import ShoalError, Unreachable, UsageError, unexpected
@@ -134,7 +134,7 @@ class InProcessApiStream:
 
     async def close(self) -> None:
         self.cancel()
-        await self._task.join(STREAM_END_TIMEOUT_SECONDS)
+        await self._task.join(ENDING_SECONDS)
 
 
 class BlockingStreamAdapter:

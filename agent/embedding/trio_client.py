@@ -29,7 +29,7 @@ from ..client.client import Client
 from ..client.connection import ClientStream
 from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.holding import RETRY_SECONDS
-from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
+from ..client.protocol import ENDING_SECONDS
 from ..client.values import Change
 from .blocks import PublishedServiceContextManager, SyncOrAsyncContextManager
 from .streams import CancellableSystemTask, is_in_trio
@@ -72,7 +72,7 @@ class _BlockingToAsyncStreamAdapter:
 
     async def close(self) -> None:
         self.cancel()
-        with trio.move_on_after(STREAM_END_TIMEOUT_SECONDS, shield=True):
+        with trio.move_on_after(ENDING_SECONDS, shield=True):
             await _run_in_thread(self._call_with_read_lock, self._stream.close)
 
     def _call_with_read_lock(self, work: Callable[..., _Value], *args: Any) -> _Value:

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from ..client.client import Client
 from ..client.host_loop import EventLoopThreadBridge, create_thread_bridge_to_running_loop
 from ..client.loops.in_thread import start_in_thread
-from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
+from ..client.protocol import ENDING_SECONDS
 from ..client.start_claims import get_interruptible_worker_launch
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
@@ -103,7 +103,7 @@ class SupervisorContextManager:
         def stop_supervisor() -> None:
             # After an early cancellation, the supervisor may still be starting. With a frozen agent, that takes up to a
             # minute. So wait only briefly, then disconnect, and clean up once the startup has ended.
-            if self._embedded is None and wait([startup], STREAM_END_TIMEOUT_SECONDS).not_done:
+            if self._embedded is None and wait([startup], ENDING_SECONDS).not_done:
                 abandoned.set_result(None)
                 startup.add_done_callback(lambda _: stack.close())
                 return

@@ -37,7 +37,7 @@ REASONS = {
     "pickle": "Pickles hold this path and these names. Programs store them, and send them to other releases.",
     "repr": "The id of an entry in a wait queue is a hash of a repr with these names, and must survive an upgrade.",
     "entry": "Installed units, ssh commands and running processes of older releases start this by its name.",
-    "module": "Programs, or the tests of a release, name this module, or this function of a public module.",
+    "module": "Programs, or the tests of a release, name this module or this member of a module.",
     "string": "Other processes, or the pickles of other releases, hold this text.",
     "logger": "Programs configure this logger by its name, and expect these events from it.",
     "event": "Operators filter their logs by this event and its fields.",

@@ -41,7 +41,7 @@ def agent(agents):
 def short_endings(monkeypatch):
     """Shortens the 4 s for which a cancelled block waits for a silent agent."""
     for module in ("supervision.hosted", "client.methods.holding", "client.protocol"):
-        monkeypatch.setattr(f"shoal.agent.{module}.STREAM_END_TIMEOUT_SECONDS", 0.1)
+        monkeypatch.setattr(f"shoal.agent.{module}.ENDING_SECONDS", 0.1)
 
 
 def all_calls(shoal, replica):
