@@ -16,7 +16,7 @@ import sys
 import time
 
 import trio
-from shoal.agent.api.answer_forms import DeferredResponse, allow_disabling_gc
+from shoal.agent.api.answer_forms import DeferredResponse, allow_gc_pauses
 from shoal.agent.daemon.process import SWITCH_SECONDS
 from shoal.placement import View, explain_placement
 
@@ -89,7 +89,7 @@ def explaining(nodes):
 
 
 def main():
-    allow_disabling_gc()
+    allow_gc_pauses()
     nodes = int(sys.argv[1]) if len(sys.argv) > 1 else 10_000
     seconds = float(sys.argv[2]) if len(sys.argv) > 2 else 5.0
     work, found = explaining(nodes), {"idle": trio.run(round_trips, seconds, None)}

@@ -26,7 +26,7 @@ import tracemalloc
 from pathlib import Path
 
 import attrs
-from shoal.agent.api.answer_forms import allow_disabling_gc, run_without_gc
+from shoal.agent.api.answer_forms import allow_gc_pauses, without_gc
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.values.devices import DeviceGroup
@@ -152,9 +152,9 @@ def build_figures(records):
     start = time.thread_time()
     view = View.of(records)
     built = time.thread_time()
-    run_without_gc(lambda: place(view, Task(), now=NOW))
+    without_gc(lambda: place(view, Task(), now=NOW))
     placed = time.thread_time()
-    run_without_gc(lambda: explain_placement(view, Task(), now=NOW))
+    without_gc(lambda: explain_placement(view, Task(), now=NOW))
     explained = time.thread_time()
     del view
     tracemalloc.start()
@@ -232,7 +232,7 @@ def place_figures(chance, view, records):
             lambda one=one: select_best_node(facts, Situation(one, now=NOW)) for one in tasks[:5]
         ),
         "explain_us": microseconds(
-            lambda one=one: run_without_gc(lambda: explain_placement(view, one, now=NOW)) for one in tasks[:5]
+            lambda one=one: without_gc(lambda: explain_placement(view, one, now=NOW)) for one in tasks[:5]
         ),
     }
 
@@ -271,7 +271,7 @@ def need_figures(chance, records):
             # The first call after a change pays for caches that both use.
             for policy, spent in chance.sample(list(times.items()), 2):
                 start = time.thread_time()
-                run_without_gc(lambda: ask(view, one, policy=policy, now=NOW, options=options))  # noqa: B023
+                without_gc(lambda: ask(view, one, policy=policy, now=NOW, options=options))  # noqa: B023
                 spent.append(time.thread_time() - start)
         banded, need = map(statistics.median, times.values())
         return {
@@ -355,7 +355,7 @@ def serve(count):
         update_index = getattr(view.index, "candidate_index", None) or view.index.candidates  # its name up to 0.16.0
         update_index("")
         task, start = task_from_map({"description": words}), time.thread_time()
-        run_without_gc(lambda: place(view, task, policy=Policy.agent, now=NOW))
+        without_gc(lambda: place(view, task, policy=Policy.agent, now=NOW))
         return time.thread_time() - start
 
     for state in records:
@@ -421,7 +421,7 @@ def against_release(release, arguments, cases, calls):
 
 
 def main(counts):
-    allow_disabling_gc()
+    allow_gc_pauses()
     for count in counts:
         chance = random.Random(count)
         records = cluster(chance, count)
