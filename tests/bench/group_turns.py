@@ -10,8 +10,6 @@ import sys
 import time
 
 import attrs
-from shoal.agent.node.claims.queue_messages import ForecastStart
-from shoal.agent.reserving.backfill_reservation import BackfillReservation, PredictedNodeAvailability
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import (
     Demand,
@@ -27,10 +25,16 @@ from shoal.placement import (
 from shoal.placement.wire.requests import options_from_map, task_from_map
 
 try:
+    from shoal.agent.node.claims.queue_messages import ForecastStart
+    from shoal.agent.reserving.backfill_reservation import BackfillReservation, PredictedNodeAvailability
     from shoal.placement import claim_planning as claiming
-except ImportError:  # up to 0.16.0, the module and its functions have other names
+except ImportError:  # Up to shoal 0.16.0, these private modules, classes and functions have other names.
+    from shoal.agent.node.claims.tickets import Start as ForecastStart
+    from shoal.agent.reserving.reservation import BackfillReservation
+    from shoal.agent.reserving.reservation import Outlook as PredictedNodeAvailability
     from shoal.placement import claiming
 
+    BackfillReservation.move_to_nodes_with_earliest_start = BackfillReservation.judge
     claiming.capacity_now = claiming.room_now
     claiming.choose_wait_candidates = claiming.candidates_for
     claiming.limit_integrated_and_minor_gpus = claiming.with_fewest_minor
