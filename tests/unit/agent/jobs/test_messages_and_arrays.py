@@ -1,4 +1,4 @@
-"""Messages that can grow, and the ids, ranges and placeholders of arrays."""
+"""Job messages between releases, the ranks of a launch, and the ids, ranges and placeholders of job arrays."""
 
 import pytest
 from shoal.agent.errors import BadFrame, UsageError
