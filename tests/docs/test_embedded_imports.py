@@ -1,6 +1,7 @@
 """Programs that are embedded in strings import only names that exist.
 
 No linter reads such a program, and many of them run only in `big` tests. A rename would otherwise break them unnoticed.
+Only the form `from shoal... import a, b` on one line is checked, not names in parentheses or `import shoal...`.
 """
 
 import ast

@@ -23,7 +23,8 @@ FILE = re.compile(r"`((?:\w+/)*\w+\.py)`")
 NAME = re.compile(r"`@?([A-Za-z_][\w.]*)(?:\([^`]*\))?`")
 # A name that is followed by its place, as in "`show` in `api/calls/nodes.py`".
 NAME_WITH_PLACE = re.compile(r"`([A-Za-z_][\w.]*)`\s+(?:in\s+|of\s+|\()`((?:\w+/)*\w+\.py|(?:\w+/)+)`")
-# Other words in code marks, such as `pack` or `ulimit`, cannot be told from values and programs.
+# A name without a place is checked only if it has an underscore or begins like a class's name. Other words in code
+# marks, such as `pack`, `ulimit` or `TERMS`, cannot be told from values and programs.
 LOOKS_LIKE_CODE = re.compile(r"_|^[A-Z][a-z]")
 NAMES_FROM_ELSEWHERE = ("_replace", "_total")  # a method of named tuples, and a suffix of metrics
 FILE_SUFFIXES = ("py", "md", "toml", "json", "txt", "c", "sock")
@@ -52,7 +53,10 @@ def defined_names(path):
 
 
 def is_defined(name, place=""):
-    """Returns whether a file whose path contains `place` defines the name. A member must be in its class's file."""
+    """Returns whether a file whose path contains `place` defines the name. A member must be in its class's file.
+
+    The match is loose: any parameter, variable or string constant of that name counts as a definition.
+    """
     *owners, member = name.split(".")
     wanted = {member, *(owner for owner in owners if owner[0].isupper())}
     candidates = (path for path, text in sources().items() if f"/{place}" in path)
