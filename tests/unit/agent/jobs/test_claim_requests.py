@@ -35,8 +35,8 @@ def test_new_job_that_overtakes_an_array_inherits_the_waiting_time_of_the_array(
     run(queue)
     queue.now += 600
     queue.submit(gpus=gpus)
-    assert queue.line()["2"].args["waited_s"] == 605
-    assert sorted(each.args["waited_s"] for each in queue.line().values())[:-1] in ([], [0])
+    assert queue.pending_requests()["2"].args["waited_s"] == 605
+    assert sorted(each.args["waited_s"] for each in queue.pending_requests().values())[:-1] in ([], [0])
 
 
 def test_retried_task_avoids_the_nodes_where_it_failed(queue):
@@ -62,18 +62,26 @@ def test_retried_task_may_reuse_the_node_where_it_failed_if_no_other_node_fits(q
     queue.submit(retries=1)
     run(queue, "a", 1)
     if are_others_down:
-        queue.line()["1"].are_all_fitting_nodes_unavailable = True
+        queue.pending_requests()["1"].are_all_fitting_nodes_unavailable = True
         queue.dispatcher.tick()
     else:
         queue.refuse("1")
     assert queue.avoided() == {"1": []}
 
 
-def test_job_at_its_max_running_limit_requests_no_further_claims(queue):
+def test_running_task_counts_towards_max_running(queue):
     queue.submit(3, retries=1, max_running=1)
     run(queue, "a", 1)
     queue.start("a")
-    assert queue.line() == {}
+    assert queue.pending_requests() == {}
+
+
+def test_tasks_that_are_still_starting_count_towards_max_running(queue):
+    queue.submit(20, max_running=2)
+    queue.prepare("a")
+    assert list(queue.pending_requests()) == ["1_1"]
+    queue.prepare("b")
+    assert queue.pending_requests() == {}
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
@@ -127,7 +135,7 @@ def without_directory(queue, seconds):
         for node in "ab":
             if any(node not in avoid for avoid in queue.avoided().values()):
                 queue.hear(queue.prepare(node), node, ended=NO_DIRECTORY)
-        for task in list(queue.line()):
+        for task in list(queue.pending_requests()):
             queue.refuse(task)
         queue.wait(1)
 
@@ -168,7 +176,7 @@ def test_job_that_repeatedly_fails_to_launch_lets_the_next_job_run_first(queue):
     queue.submit()
     queue.submit()
     for _ in range(5):
-        assert list(queue.line()) == ["1"]
+        assert list(queue.pending_requests()) == ["1"]
         queue.hear(queue.prepare(), ended=exit_report_for_error(TryAgain("the log does not answer"), skip=True))
         queue.wait(60)
     assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
@@ -178,7 +186,7 @@ def test_task_too_large_to_send_fails_without_affecting_other_tasks(queue, spec)
     batch = BatchJob(spec=spec.replace(arguments=[b"echo", b"{}" * 200]), is_array=True)
     queue.store.add_job(batch, [b"x" * 100_000, b"short"], "token", queue.now)
     queue.dispatcher.reconcile_requests()
-    queue.dispatcher.handle_grant(first := queue.line()["1_0"], queue._grant("a"))
+    queue.dispatcher.handle_grant(first := queue.pending_requests()["1_0"], queue._grant("a"))
     queue.dispatcher.reconcile_requests()
     run(queue)
     assert (queue.states(), first.is_closed) == (["failed", "done"], True)
@@ -218,16 +226,16 @@ def test_log_path_longer_than_4095_bytes_is_rejected():
 def test_backoff_after_a_refused_claim_expires_although_the_wall_clock_is_set_back(queue):
     queue.submit()
     queue.refuse("1", verdict="")
-    assert queue.line() == {}
+    assert queue.pending_requests() == {}
     queue.step = -3600
     queue.wait(2)
-    assert list(queue.line()) == ["1"]
+    assert list(queue.pending_requests()) == ["1"]
 
 
 def test_waiting_reason_omits_login_errors_of_nodes_that_the_job_excludes(queue):
     queue.links.down |= {"a": "no login at a", "b": "no login at b"}
     queue.submit()
-    queue.line()["1"].unusable_avoided_nodes = frozenset({"a"})
+    queue.pending_requests()["1"].unusable_avoided_nodes = frozenset({"a"})
     assert queue.tasks("reason") == [("waiting; no login at b",)]
     queue.refuse("1")
     assert queue.tasks("reason") == [("no login at b",)]

@@ -62,20 +62,20 @@ def test_job_still_waits_for_a_dependency_on_another_node_after_a_queue_restart(
     home.beta.restart()
     home.beta.store.remove_expired_jobs(home.beta.now)
     assert home.look()[0] == ("waiting", "waiting for job 1@alpha")
-    assert not home.beta.line()
+    assert not home.beta.pending_requests()
     home.alpha.end(key, 1)
     assert home.look()[:2] == [
         ("cancelled", "job 1@alpha, which it needs, is not done"),
         ("cancelled", "job 1, which it needs, is not done"),
     ]
-    assert list(home.beta.line()) == ["3"]
+    assert list(home.beta.pending_requests()) == ["3"]
     for each in (home.alpha, home.beta):
         each.store.retry_tasks(JobId(job=1))
         each.dispatcher.reconcile_requests()
     assert home.look()[0] == ("waiting", "waiting for job 1@alpha")
     home.alpha.end(home.alpha.start(), 0)
     home.look()
-    assert list(home.beta.line()) == ["1"]
+    assert list(home.beta.pending_requests()) == ["1"]
 
 
 def test_dependent_job_keeps_waiting_until_the_other_queues_store_is_readable_again(home):
@@ -89,11 +89,11 @@ def test_dependent_job_keeps_waiting_until_the_other_queues_store_is_readable_ag
     assert home.look() == [("waiting", "waiting for job 1@alpha; the store of alpha is not in your home now")]
     store.write_bytes(b"x" * len(whole))
     assert "cannot be read" in home.look()[0][1]
-    assert not home.beta.line()
+    assert not home.beta.pending_requests()
     store.write_bytes(whole)
     store.parent.rename(home.directory / "gamma+1234")
     home.look()
-    assert list(home.beta.line()) == ["1"]
+    assert list(home.beta.pending_requests()) == ["1"]
 
 
 def test_remote_queue_is_contacted_once_each_time_its_node_comes_back(home, monkeypatch):

@@ -39,7 +39,7 @@ def test_task_stays_unknown_for_days_if_its_node_is_not_confirmed_to_be_down(que
     queue.submit(retries=1)
     queue.start()
     miss(queue, absence, 2 * DAY, every)
-    assert (queue.states(), queue.line()) == (["unknown"], {})
+    assert (queue.states(), queue.pending_requests()) == (["unknown"], {})
 
 
 def test_task_is_marked_lost_after_its_node_is_silent_for_a_full_day(queue):
@@ -88,9 +88,9 @@ def test_multi_node_task_that_lost_a_node_is_retried_only_after_its_other_replic
         assert not any(isinstance(each, StartKeeper) for each in queue.links.sent)
         queue.hear(key, ready=CopyReady())
     miss(queue, FORGOTTEN)
-    assert (queue.links.sent[-1], queue.line()) == (EndKeeper(key=second), {})
+    assert (queue.links.sent[-1], queue.pending_requests()) == (EndKeeper(key=second), {})
     queue.end(second, 143)
-    assert (list(queue.line()), queue.store.load_attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
+    assert (list(queue.pending_requests()), queue.store.load_attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
 
 
 def test_task_result_is_fetched_from_a_node_that_returned_with_a_new_id(queue):

@@ -60,7 +60,12 @@ def test_extend_raises_try_again_for_a_task_whose_node_is_not_in_the_cluster(spe
 @pytest.mark.parametrize("here", ["new-id", "beta"])
 def test_running_job_finds_its_queue_after_the_queues_node_got_a_new_id(queue, here, monkeypatch):
     queue.submit()
-    claim = {"claim_id": queue.line()["1"].args["claim_id"], "job": "1", "holder": "new-id", "holder_name": "alpha"}
+    claim = {
+        "claim_id": queue.pending_requests()["1"].args["claim_id"],
+        "job": "1",
+        "holder": "new-id",
+        "holder_name": "alpha",
+    }
     answers = {"claims": {"claims": [claim]}, "show": {"node": {"node_id": "new-id", "name": "alpha"}}}
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": here}, call=lambda name, _args: answers[name])
     queues, earlier = QueueFinder(agent), SharedHomeQueue("s", here, read_store_location(queue.directory), "alpha")
@@ -91,7 +96,7 @@ def test_job_id_lookup_raises_a_usage_error_inside_a_job_whose_claim_has_ended(q
     monkeypatch.setenv("SHOAL_CLAIM", "0123456789abcdef")
     with pytest.raises(UsageError, match="its claim has ended"):
         queues.queue_of_job(JobId(job=1))
-    monkeypatch.setenv("SHOAL_CLAIM", queue.line()["1"].args["claim_id"])
+    monkeypatch.setenv("SHOAL_CLAIM", queue.pending_requests()["1"].args["claim_id"])
     assert queues.queue_of_job(JobId(job=1)) is queues.local_queue
 
 

@@ -22,11 +22,11 @@ def start_lock(monkeypatch):
 
 def test_lock_file_is_updated_with_the_claim_id_of_each_new_request(queue, start_lock):
     queue.submit(tie=start_lock.create_lock_file(queue.directory))
-    first = queue.line()["1"].args["claim_id"]
+    first = queue.pending_requests()["1"].args["claim_id"]
     assert start_lock.job_claims() == {first: ""}
     queue.restart()
     queue.dispatcher.reconcile_requests()
-    assert list(start_lock.job_claims()) == [queue.line()["1"].args["claim_id"]] != [first]
+    assert list(start_lock.job_claims()) == [queue.pending_requests()["1"].args["claim_id"]] != [first]
 
 
 @pytest.mark.parametrize(("tasks", "copies", "names"), [(1, 1, ["web"]), (2, 1, []), (1, 2, [])])
@@ -41,7 +41,7 @@ def test_claim_id_is_written_to_the_lock_file_only_for_a_single_claim_job(
         0,
     )
     queue.dispatcher.reconcile_requests()
-    assert (len(queue.line()), list(start_lock.job_claims().values())) == (1, names)
+    assert (len(queue.pending_requests()), list(start_lock.job_claims().values())) == (1, names)
 
 
 def test_released_lock_remembers_its_last_claim_id_and_deletes_its_file(start_lock, tmp_path):
