@@ -5,7 +5,7 @@ what it describes:
 
 - `/path` is a file, a directory or a symbolic link.
 - `cmd:COMMAND` is the result of running a program.
-- `call:FUNCTION` is the result of a Python function, such as `os.uname`.
+- `call:FUNCTION` is the result of a Python function, such as `os.uname`, if `FakeMachine` has a fake of it.
 - `nvml:FUNCTION(ARGUMENTS)` is the result of an NVML function.
 - `http:URL` is the response of a server.
 - `env:NAME` is an environment variable.
@@ -42,7 +42,7 @@ def _is_dict_with_key(value, key):
     return isinstance(value, Mapping) and key in value
 
 
-class PretendReader:
+class FakeReader:
     """Stands in for the file system (/proc, /sys and so on) in tests of hardware detection.
 
     It is read-only, and is built from a dict that maps absolute paths to their contents. Parent directories exist
@@ -143,7 +143,7 @@ class PretendReader:
         return real in self._children or name in self._children.get(parent or "/", ())
 
 
-class PretendNvml:
+class FakeNvml:
     """Stands in for NVIDIA's management library (NVML), so that GPU detection can be tested without a GPU.
 
     The test supplies a dict of canned results, such as `{"nvml:nvmlDeviceGetName(0)": "L4"}`. A result can also be an
@@ -250,68 +250,74 @@ def replay_function_result(description, *names):
     raise LookupError(names)
 
 
-class Pretend:
+class FakeMachine:
     """Stands in for a real machine in tests of hardware detection. It is built from a dict of canned data.
 
     `reader` is the fake file system. `facades` has fakes of all other system interfaces, such as NVML and running
     programs.
     """
 
-    def __init__(self, given):
+    def __init__(self, description):
         """Builds a fake file system and fake system calls, on which hardware detection can run in a test.
 
-        `given` holds the canned data. For example, the key "/proc/cpuinfo" gives a file's text, and "cmd:git --version"
-        gives a command's output.
+        `description` holds the canned data. For example, the key "/proc/cpuinfo" gives a file's text, and
+        "cmd:git --version" gives a command's output.
         """
-        self.given = dict(given)
+        self.description = dict(description)
         # Hardware detection runs a program only if its executable exists. So create an empty executable for each
         # command that has canned output, except for `nvidia-smi --query...`.
-        for key in given:
+        for key in description:
             if key.startswith("cmd:") and not key.startswith("cmd:nvidia-smi --query"):
                 program = key[4:].split()[0]
-                self.given.setdefault(program if program.startswith("/") else f"/usr/bin/{program}", "")
-        self.reader = PretendReader(self.given)
+                self.description.setdefault(program if program.startswith("/") else f"/usr/bin/{program}", "")
+        self.reader = FakeReader(self.description)
         self.facades = Facades(
             uname=self._uname,
             affinity=self._affinity,
             cpu_count=self._cpu_count,
-            environment=lambda name: self.given.get(f"env:{name}"),
-            nvml=PretendNvml(self.given),
+            environment=lambda name: self.description.get(f"env:{name}"),
+            nvml=FakeNvml(self.description),
             http=self._fake_http_get,
             run=self._fake_run_program,
             status=self._fake_stat,
             disk_usage=self._disk_usage,
             open_for_write=self._open_for_write,
             wall_clock=self._wall_clock,
-            other_system=lambda: self.given.get("call:psutil", {}),
+            other_system=lambda: self.description.get("call:psutil", {}),
         )
 
     def _uname(self):
         try:
-            uname = replay_function_result(self.given, "os.uname", "platform.uname", "uname")
+            uname = replay_function_result(self.description, "os.uname", "platform.uname", "uname")
         except LookupError:
-            uname = self.given.get("uname", self.given.get("cmd:uname -m", {}))
+            uname = self.description.get("uname", self.description.get("cmd:uname -m", {}))
         if isinstance(uname, str):
             uname = {"machine": uname.strip()}
         if isinstance(uname, list):
             uname = dict(zip(("sysname", "nodename", "release", "version", "machine"), uname, strict=False))
-        machine = self.given.get("call:platform.machine") or uname.get("machine") or guess_cpu_architecture(self.given)
+        machine = (
+            self.description.get("call:platform.machine")
+            or uname.get("machine")
+            or guess_cpu_architecture(self.description)
+        )
         return Uname(uname.get("sysname", "Linux"), uname.get("nodename", ""), uname.get("release", ""), machine)
 
     def _affinity(self):
         try:
-            return replay_function_result(self.given, "os.sched_getaffinity", "os.sched_getaffinity(0)")
+            return replay_function_result(self.description, "os.sched_getaffinity", "os.sched_getaffinity(0)")
         except LookupError:
-            return read_online_cpus(self.given)
+            return read_online_cpus(self.description)
 
     def _cpu_count(self):
         try:
-            return replay_function_result(self.given, "os.cpu_count", "os.sysconf(SC_NPROCESSORS_ONLN)")
+            return replay_function_result(self.description, "os.cpu_count", "os.sysconf(SC_NPROCESSORS_ONLN)")
         except LookupError:
-            return len(read_online_cpus(self.given))
+            return len(read_online_cpus(self.description))
 
     def _fake_http_get(self, url):
-        response = self.given.get(f"http:GET {url}", self.given.get(f"http:{url}", {"error": "ECONNREFUSED"}))
+        response = self.description.get(
+            f"http:GET {url}", self.description.get(f"http:{url}", {"error": "ECONNREFUSED"})
+        )
         if "error" in response:
             raise make_os_error(response["error"] if hasattr(errno, response["error"]) else "ETIMEDOUT")
         body = response.get("json")
@@ -331,7 +337,7 @@ class Pretend:
         # The result may be stored under "cmd:git --version" or under "cmd:/usr/bin/git --version", so try both forms.
         program_name = argv[0].rpartition("/")[2]
         keys = ("cmd:" + " ".join([program, *argv[1:]]) for program in (program_name, argv[0]))
-        result = next((self.given[key] for key in keys if key in self.given), {"errno": "ENOENT"})
+        result = next((self.description[key] for key in keys if key in self.description), {"errno": "ENOENT"})
         if isinstance(result, str):
             return ProgramAnswer(code=0, output=result)
         if "errno" in result or "error" in result:
@@ -343,12 +349,12 @@ class Pretend:
 
     def _fake_stat(self, path):
         try:
-            stat = replay_function_result(self.given, f"os.stat({path})", f"os.lstat({path})")
+            stat = replay_function_result(self.description, f"os.stat({path})", f"os.lstat({path})")
         except LookupError:
             if not self.reader.exists(path):
                 raise make_os_error("ENOENT", path) from None
             stat = {}
-        value = self.given.get(path)
+        value = self.description.get(path)
         return FileStatus(
             uid=stat.get("uid", 0),
             mode=stat.get("mode", 0o100644 if isinstance(value, str) else 0o040755),
@@ -356,7 +362,7 @@ class Pretend:
 
     def _disk_usage(self, path):
         try:
-            usage = replay_function_result(self.given, f"shutil.disk_usage({path})", f"os.statvfs({path})")
+            usage = replay_function_result(self.description, f"shutil.disk_usage({path})", f"os.statvfs({path})")
         except LookupError:
             raise make_os_error("ENOENT", path) from None
         if isinstance(usage, list):
@@ -367,14 +373,16 @@ class Pretend:
         return DiskUsage(total=usage["total"], free=usage["free"])
 
     def _open_for_write(self, path):
-        allowed = next((self.given[key] for key in self.given if key.startswith(f"call:os.access({path}")), None)
+        allowed = next(
+            (self.description[key] for key in self.description if key.startswith(f"call:os.access({path}")), None
+        )
         if allowed is False:
             raise make_os_error("EACCES", path)
-        value = self.given.get(path)
+        value = self.description.get(path)
         if isinstance(value, Mapping) and "errno" in value:
             raise make_os_error(value["errno"], path)
         if not self.reader.exists(path):
             raise make_os_error("ENOENT", path)
 
     def _wall_clock(self):
-        return self.given.get("call:time.time", NOW)
+        return self.description.get("call:time.time", NOW)

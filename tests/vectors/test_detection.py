@@ -20,7 +20,7 @@ def load(name):
     return module
 
 
-Pretend = load("machine").Pretend
+FakeMachine = load("machine").FakeMachine
 import_query = load("smi").import_query
 
 
@@ -31,7 +31,7 @@ def facts_of(given):
         columns = imports[0].removeprefix(SMI_QUERY).split()[0].split(",")
         findings = import_query(given[imports[0]], columns)
         return None, {**findings.labels, "detect_warnings": "\n".join(map(str, findings.warnings))}
-    machine = Pretend(given)
+    machine = FakeMachine(given)
     found = detect(machine.reader, machine.facades)
     warnings = "\n".join(map(str, found.warnings))
     return found.record, {**found.vitals, **found.engines, **found.record.labels, "detect_warnings": warnings}

@@ -27,11 +27,11 @@ def load(name):
     return module
 
 
-PRETEND = load("machine").Pretend
+FAKE_MACHINE = load("machine").FakeMachine
 
 
 def facts_of(given):
-    machine = PRETEND(given)
+    machine = FAKE_MACHINE(given)
     probes = {
         name: CallOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
         for name, function in PROBES.items()

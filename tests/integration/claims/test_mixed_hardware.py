@@ -94,7 +94,7 @@ SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.big) for seed in rang
 @functools.cache
 def detected(kind):
     gib, given = MACHINES[kind]
-    machine = FILES.PRETEND({"/proc/meminfo": f"MemTotal: {gib << 20} kB\n", **given})
+    machine = FILES.FAKE_MACHINE({"/proc/meminfo": f"MemTotal: {gib << 20} kB\n", **given})
     runs = {name: ProbeRun(name, machine.reader, machine.facades).run(probe) for name, probe in PROBES.items()}
     return merge_outcomes({name: CallOutcome(run, None, 0.0) for name, run in runs.items()})
 

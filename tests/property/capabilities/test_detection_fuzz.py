@@ -42,7 +42,7 @@ def load(name):
     return module
 
 
-Pretend = load("machine").Pretend
+FakeMachine = load("machine").FakeMachine
 
 # Names of real files and directories, so that the probes read further below them.
 NAMES = [
@@ -256,7 +256,7 @@ def junk_facades(seed):
 
         return ask
 
-    base = Pretend({}).facades
+    base = FakeMachine({}).facades
     names = Uname(chance.choice(("Linux", "")), chance.choice(TEXTS), chance.choice(TEXTS), chance.choice(MACHINES))
     return attrs.evolve(
         base,
@@ -315,7 +315,7 @@ def test_detection_returns_warnings_when_every_file_read_fails(name):
         def exists(self, path):
             return name not in ("ENOENT", "ENOTDIR")
 
-    found = checked(Failing(), Pretend({}).facades)
+    found = checked(Failing(), FakeMachine({}).facades)
     assert found.record.get("gpu_nvidia") is False
     assert found.record.get("ram_mb") is None
     assert found.warnings
@@ -373,20 +373,20 @@ def raising(error):
 
 @pytest.mark.parametrize("name", CALLS)
 def test_detection_stays_consistent_when_any_nvml_call_fails_with_any_code(name):
-    base = attrs.evolve(Pretend({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades)
+    base = attrs.evolve(FakeMachine({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades)
     for code in (3, 4, 6, 9, 12, 13, 15, 18, 28, 999):
-        found = checked(Pretend({}).reader, attrs.evolve(base, nvml=OneBadCall(name, raising(NvmlFault(code)))))
+        found = checked(FakeMachine({}).reader, attrs.evolve(base, nvml=OneBadCall(name, raising(NvmlFault(code)))))
         assert found.record.get("gpu_count") in (0, 2, 4, 14)
         assert found.record.get("gpu_nvidia") is (found.record.get("gpu_count") > 0)
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_detection_does_not_raise_when_any_nvml_call_returns_junk(name):
-    base = Pretend({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades
+    base = FakeMachine({"env:CUDA_VISIBLE_DEVICES": "GPU-1"}).facades
     for junk in JUNK:
-        checked(Pretend({}).reader, attrs.evolve(base, nvml=OneBadCall(name, lambda junk=junk: junk)))
+        checked(FakeMachine({}).reader, attrs.evolve(base, nvml=OneBadCall(name, lambda junk=junk: junk)))
     garbled = UnicodeDecodeError("utf-8", b"\xf8", 0, 1, "x")
-    checked(Pretend({}).reader, attrs.evolve(base, nvml=OneBadCall(name, raising(garbled))))
+    checked(FakeMachine({}).reader, attrs.evolve(base, nvml=OneBadCall(name, raising(garbled))))
 
 
 @settings(max_examples=150, deadline=None)
@@ -406,7 +406,7 @@ def test_detection_does_not_raise_when_one_input_of_a_sample_machine_is_corrupte
         )
     else:
         broken.pop(key)
-    machine = Pretend(broken)
+    machine = FakeMachine(broken)
     checked(machine.reader, machine.facades)
 
 
@@ -426,5 +426,5 @@ HUGE = [
 )
 def test_detection_finishes_in_time_on_four_megabyte_files(line):
     text = line * (4_000_000 // len(line))
-    machine = Pretend(dict.fromkeys(HUGE, text) | {"/sys/devices/system/cpu/online": text})
+    machine = FakeMachine(dict.fromkeys(HUGE, text) | {"/sys/devices/system/cpu/online": text})
     checked(machine.reader, machine.facades)

@@ -12,19 +12,19 @@ def _load_simulated_machine_class():
     spec = importlib.util.spec_from_file_location("machine", MACHINE)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    return module.Pretend
+    return module.FakeMachine
 
 
-PRETEND = _load_simulated_machine_class()
+FAKE_MACHINE = _load_simulated_machine_class()
 
 
 @pytest.fixture(scope="session")
-def pretend():
+def fake_machine():
     """Returns the class that simulates a machine, given a dict of the machine's files and system call results.
 
     An instance has a fake file system in `reader`, and fakes of the other system interfaces in `facades`.
     """
-    return PRETEND
+    return FAKE_MACHINE
 
 
 @pytest.fixture(scope="session")
@@ -39,7 +39,7 @@ def detected():
     from shoal.capabilities.survey import PROBES, merge_outcomes
 
     def detect_values(description):
-        machine = PRETEND(description)
+        machine = FAKE_MACHINE(description)
         outcomes = {}
         for name, probe_function in PROBES.items():
             findings = ProbeRun(name, machine.reader, machine.facades).run(probe_function)

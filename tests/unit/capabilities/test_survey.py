@@ -21,9 +21,9 @@ def test_detect_on_the_real_machine_reports_plausible_arch_os_cpu_and_memory():
     assert found.record.get("ram_limit_mb") <= found.record.get("ram_mb")
 
 
-def test_arch_and_os_labels_are_set_even_if_uname_returns_empty_fields(pretend):
-    machine = pretend({"call:os.uname": {"sysname": "", "machine": "", "nodename": "", "release": ""}})
-    machine.given["call:platform.machine"] = ""
+def test_arch_and_os_labels_are_set_even_if_uname_returns_empty_fields(fake_machine):
+    machine = fake_machine({"call:os.uname": {"sysname": "", "machine": "", "nodename": "", "release": ""}})
+    machine.description["call:platform.machine"] = ""
     labels = detect(machine.reader, machine.facades).record.labels
     assert (labels["os"], labels["arch"]) == ("linux", "amd64")
     assert (labels["gpu_nvidia"], labels["gpu_count"]) == (False, 0)
@@ -49,18 +49,18 @@ def test_linux_is_read_without_psutil():
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "False"
 
 
-def test_exception_in_a_probe_is_reported_as_a_warning(pretend, monkeypatch):
+def test_exception_in_a_probe_is_reported_as_a_warning(fake_machine, monkeypatch):
     def broken(probe):
         raise RuntimeError("bad day")
 
     monkeypatch.setattr(survey, "PROBES", {**survey.PROBES, "cpu": broken})
-    machine = pretend({"/proc/meminfo": "MemTotal: 2048000 kB\nMemAvailable: 1024000 kB\n"})
+    machine = fake_machine({"/proc/meminfo": "MemTotal: 2048000 kB\nMemAvailable: 1024000 kB\n"})
     found = detect(machine.reader, machine.facades)
     assert found.record.get("ram_mb") == 2000
     assert any("bad day" in str(warning) for warning in found.warnings)
 
 
-def test_hanging_probe_times_out_with_a_warning_and_is_not_started_again(pretend, monkeypatch):
+def test_hanging_probe_times_out_with_a_warning_and_is_not_started_again(fake_machine, monkeypatch):
     release = threading.Event()
     started = []
 
@@ -70,7 +70,7 @@ def test_hanging_probe_times_out_with_a_warning_and_is_not_started_again(pretend
 
     monkeypatch.setattr(survey, "PROBES", {"system": survey.PROBES["system"], "hanging-test": hangs})
     monkeypatch.setattr(survey, "SLOW_SECONDS", {"hanging-test": 0.05})
-    machine = pretend({})
+    machine = fake_machine({})
     try:
         first = detect(machine.reader, machine.facades)
         second = detect(machine.reader, machine.facades)
@@ -82,7 +82,7 @@ def test_hanging_probe_times_out_with_a_warning_and_is_not_started_again(pretend
     assert len(started) == 1
 
 
-def test_hanging_nvml_sets_gpu_error_to_timeout(pretend, monkeypatch):
+def test_hanging_nvml_sets_gpu_error_to_timeout(fake_machine, monkeypatch):
     release = threading.Event()
 
     class Hanging:
@@ -90,7 +90,7 @@ def test_hanging_nvml_sets_gpu_error_to_timeout(pretend, monkeypatch):
             release.wait(10)
 
     monkeypatch.setattr(nvidia, "NVML_SECONDS", 0.05)
-    machine = pretend({})
+    machine = fake_machine({})
     try:
         found = detect(machine.reader, attrs.evolve(machine.facades, nvml=Hanging()))
     finally:
@@ -106,10 +106,10 @@ def test_sample_vitals_reports_current_memory_load_and_battery():
     assert type(found["battery"]) is bool
 
 
-def test_repeated_sample_lists_no_directories_and_rereads_slow_sensors_only_periodically(pretend):
+def test_repeated_sample_lists_no_directories_and_rereads_slow_sensors_only_periodically(fake_machine):
     from shoal.capabilities.probes.vitals.sampler import SLOW_SAMPLES, Sampler
 
-    machine = pretend(
+    machine = fake_machine(
         {
             "/proc/meminfo": "MemTotal: 2048000 kB\nMemAvailable: 1024000 kB\n",
             "/proc/loadavg": "0.52 0.58 0.59 1/467 12345\n",
@@ -152,19 +152,21 @@ def test_repeated_sample_lists_no_directories_and_rereads_slow_sensors_only_peri
     assert sampler.sample()["cpu_busy_permille"] == 500
 
 
-def test_read_error_hit_by_several_probes_gives_one_warning(pretend):
-    machine = pretend({"/proc/self/cgroup": {"errno": "EACCES"}})
+def test_read_error_hit_by_several_probes_gives_one_warning(fake_machine):
+    machine = fake_machine({"/proc/self/cgroup": {"errno": "EACCES"}})
     sources = [warning.source for warning in detect(machine.reader, machine.facades).warnings]
     assert sources.count("/proc/self/cgroup") == 1
 
 
-def test_a_sensor_that_hangs_does_not_hold_up_a_sample(pretend):
+def test_a_sensor_that_hangs_does_not_hold_up_a_sample(fake_machine):
     import time
 
     from shoal.capabilities.probes.vitals.sampler import Sampler
 
     release = threading.Event()
-    machine = pretend({"/sys/class/thermal/thermal_zone0/temp": "43000\n", "/proc/loadavg": "1.00 1.00 1.00 1/1 1\n"})
+    machine = fake_machine(
+        {"/sys/class/thermal/thermal_zone0/temp": "43000\n", "/proc/loadavg": "1.00 1.00 1.00 1/1 1\n"}
+    )
 
     class Hanging:
         def __getattr__(self, name):

@@ -27,6 +27,6 @@ CPUS = "CPUQuota=50% limits this node to 0.5 of the machine's 8 CPUs"
         ({**V1, f"{V1_SERVICE}/memory.stat": f"hierarchical_memory_limit {HALF_GIB}"}, []),
     ],
 )
-def test_systemd_service_or_slice_is_reported_only_if_its_limit_reduces_cpus_or_memory(pretend, files, named):
-    machine = pretend({"/proc/self/cgroup": "0::/system.slice/shoal.service\n", **files})
+def test_systemd_service_or_slice_is_reported_only_if_its_limit_reduces_cpus_or_memory(fake_machine, files, named):
+    machine = fake_machine({"/proc/self/cgroup": "0::/system.slice/shoal.service\n", **files})
     assert find_unit_limits(LABELS, machine.reader, machine.facades) == named

@@ -17,9 +17,9 @@ def sysctl(monkeypatch):
 
 
 @pytest.mark.parametrize(("level", "pressure"), [(1, "none"), (2, "medium"), (4, "high"), (3, None)])
-def test_macos_memory_pressure_level_is_mapped_to_the_pressure_metric(pretend, sysctl, level, pressure):
+def test_macos_memory_pressure_level_is_mapped_to_the_pressure_metric(fake_machine, sysctl, level, pressure):
     sysctl["kern.memorystatus_vm_pressure_level"] = level.to_bytes(4, "little")
-    machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": other_systems.read_basic_facts()})
+    machine = fake_machine({"uname": {"sysname": "Darwin"}, "call:psutil": other_systems.read_basic_facts()})
     assert to_placement_vitals(to_gossip_vitals(sample_vitals(machine.reader, machine.facades), 0)).pressure == pressure
 
 
@@ -31,9 +31,11 @@ def test_boot_id_is_the_session_uuid_or_falls_back_to_boot_time(sysctl, monkeypa
 
 
 @pytest.mark.parametrize(("wired", "metal", "usable"), [(0, None, 98304), (0, 110100, 110100), (114688, 98304, 114688)])
-def test_apple_gpu_memory_is_the_wired_limit_or_the_metal_default(pretend, sysctl, monkeypatch, wired, metal, usable):
+def test_apple_gpu_memory_is_the_wired_limit_or_the_metal_default(
+    fake_machine, sysctl, monkeypatch, wired, metal, usable
+):
     sysctl["iogpu.wired_limit_mb"] = wired.to_bytes(4, "little")
     monkeypatch.setattr(other_systems, "_default_metal_memory_limit_mb", lambda: metal)
-    machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 131072}})
+    machine = fake_machine({"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 131072}})
     facades = attrs.evolve(machine.facades, metal_memory_mb=other_systems.metal_memory_mb)
     assert [gpu.memory_mb for gpu in gpu_check.scan_gpus(machine.reader, facades).gpus] == [usable]

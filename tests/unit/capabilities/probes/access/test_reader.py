@@ -107,8 +107,10 @@ def test_cached_read_error_does_not_prevent_freeing_the_reader(tmp_path):
     assert alive() is None
 
 
-def test_missing_file_gives_no_warning_but_a_read_error_gives_one_warning(pretend):
-    machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
+def test_missing_file_gives_no_warning_but_a_read_error_gives_one_warning(fake_machine):
+    machine = fake_machine(
+        {"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"}
+    )
     probe = ProbeRun("test", machine.reader, machine.facades)
     assert [probe.read_text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
     assert probe.read_text("/odd", quiet=(errno.EINVAL,)) is None

@@ -24,7 +24,7 @@ def pci(address, vendor, kind="0x030000", driver=None, **files):
     return given | ({f"{base}/driver": {"symlink": f"../../../bus/pci/drivers/{driver}"}} if driver else {})
 
 
-def test_eight_identical_gpus_are_reported_as_one_device_group(pretend):
+def test_eight_identical_gpus_are_reported_as_one_device_group(fake_machine):
     given = gpus(
         8,
         nvmlSystemGetDriverVersion="550.54.15",
@@ -32,7 +32,7 @@ def test_eight_identical_gpus_are_reported_as_one_device_group(pretend):
         **{f"nvmlDeviceGetEccMode({n})": [1, 1] for n in range(8)},
         **{f"nvmlDeviceGetBrand({n})": 14 for n in range(8)},
     )
-    machine = pretend(given)
+    machine = fake_machine(given)
     found = detect(machine.reader, machine.facades)
     assert found.record.devices == (
         DeviceGroup(
@@ -48,21 +48,21 @@ def test_eight_identical_gpus_are_reported_as_one_device_group(pretend):
     assert (found.vitals["gpu_vram_free_mb"], found.vitals["gpu_vram_free_total_mb"]) == (80896, 8 * 80896)
 
 
-def test_numa_node_of_a_gpu_is_read_from_its_pci_device(pretend):
+def test_numa_node_of_a_gpu_is_read_from_its_pci_device(fake_machine):
     given = gpus(
         2, **{"nvmlDeviceGetPciInfo(0)": {"busId": "00000000:07:00.0"}, "nvmlDeviceGetPciInfo(1)": {"busId": {}}}
     )
-    machine = pretend(given | {"/sys/bus/pci/devices/0000:07:00.0/numa_node": "1\n"})
+    machine = fake_machine(given | {"/sys/bus/pci/devices/0000:07:00.0/numa_node": "1\n"})
     assert sorted(str(group.numa) for group in detect(machine.reader, machine.facades).record.devices) == ["1", "None"]
 
 
-def test_gpu_with_a_non_utf_8_bus_id_is_still_counted(pretend):
-    machine = pretend(gpus(2, **{"nvmlDeviceGetPciInfo(0)": pynvml.nvmlPciInfo_t(busId=b"\xff:07:00.0")}))
+def test_gpu_with_a_non_utf_8_bus_id_is_still_counted(fake_machine):
+    machine = fake_machine(gpus(2, **{"nvmlDeviceGetPciInfo(0)": pynvml.nvmlPciInfo_t(busId=b"\xff:07:00.0")}))
     assert detect(machine.reader, machine.facades).record.labels["gpu_count"] == 2
 
 
-def test_each_gpu_gets_its_uuid_from_nvml_or_none(pretend):
-    machine = pretend(gpus(3, **{"nvmlDeviceGetUUID(0)": "GPU-a", "nvmlDeviceGetUUID(2)": "GPU-c"}))
+def test_each_gpu_gets_its_uuid_from_nvml_or_none(fake_machine):
+    machine = fake_machine(gpus(3, **{"nvmlDeviceGetUUID(0)": "GPU-a", "nvmlDeviceGetUUID(2)": "GPU-c"}))
     assert [gpu.uuid for gpu in detect(machine.reader, machine.facades).gpus] == ["GPU-a", None, "GPU-c"]
 
 
@@ -161,7 +161,7 @@ def test_gpu_with_pending_mig_mode_counts_as_a_whole_gpu(detected):
     assert (facts["gpu_count"], facts["gpu_mig"], facts["gpu_vram_mb"]) == (1, False, 81920)
 
 
-def test_mig_instance_and_whole_gpu_are_counted_as_two_different_devices(pretend):
+def test_mig_instance_and_whole_gpu_are_counted_as_two_different_devices(fake_machine):
     given = gpus(
         2,
         **{
@@ -172,7 +172,7 @@ def test_mig_instance_and_whole_gpu_are_counted_as_two_different_devices(pretend
             "nvmlDeviceGetName(mig3)": "NVIDIA A100-SXM4-80GB MIG 1g.10gb",
         },
     )
-    machine = pretend(given)
+    machine = fake_machine(given)
     found = detect(machine.reader, machine.facades)
     assert found.record.get("gpu_count") == 2
     assert found.record.get("gpu_homogeneous") is False
@@ -282,16 +282,16 @@ def test_missing_nvml_library_raises_a_not_installed_fault(monkeypatch):
     assert "not installed" in str(fault.value)
 
 
-def test_gpu_on_the_pci_bus_but_absent_from_nvml_is_reported_missing(pretend):
+def test_gpu_on_the_pci_bus_but_absent_from_nvml_is_reported_missing(fake_machine):
     bus = {}
     for number in range(4):
         bus |= pci(f"0000:0{number + 1}:00.0", "0x10de", "0x030200", "nvidia")
-    machine = pretend({**gpus(3), **bus})
+    machine = fake_machine({**gpus(3), **bus})
     found = detect(machine.reader, machine.facades)
     labels = found.record.labels
     assert (labels["gpu_count"], labels["gpu_pci_count"], labels["gpu_missing_count"]) == (3, 4, 1)
     assert any("shows only 3 of the 4 GPUs" in str(warning) for warning in found.warnings)
-    whole = pretend({**gpus(4), **bus})
+    whole = fake_machine({**gpus(4), **bus})
     assert detect(whole.reader, whole.facades).record.get("gpu_missing_count") == 0
 
 

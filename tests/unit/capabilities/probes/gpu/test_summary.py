@@ -47,8 +47,8 @@ APU = pci(
 )  # fmt: skip
 
 
-def test_integrated_gpu_next_to_a_discrete_gpu_is_listed_but_not_counted(pretend):
-    machine = pretend({**MEMINFO, **NVIDIA, **INTEL})
+def test_integrated_gpu_next_to_a_discrete_gpu_is_listed_but_not_counted(fake_machine):
+    machine = fake_machine({**MEMINFO, **NVIDIA, **INTEL})
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("gpu_count"), found.record.get("gpu_vram_mb")) == (1, 24564)
     assert (found.record.get("gpu_intel_count"), found.record.get("gpu_integrated")) == (1, False)
@@ -62,8 +62,8 @@ def test_integrated_gpu_is_counted_when_it_is_the_only_gpu(detected):
     assert "gpu_vram_mb" not in facts
 
 
-def test_discrete_amd_gpu_is_detected_with_its_vram_and_numa_node(pretend):
-    machine = pretend(CARD)
+def test_discrete_amd_gpu_is_detected_with_its_vram_and_numa_node(fake_machine):
+    machine = fake_machine(CARD)
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("gpu_amd_count"), found.record.get("gpu_vram_mb")) == (1, 24576)
     assert (found.record.get("gpu_memory_unified"), found.vitals["gpu_vram_free_mb"]) == (False, 23552)
@@ -79,24 +79,24 @@ def test_apu_carve_out_is_reported_as_shared_memory_instead_of_vram(detected):
     assert detected(missing_addresses)["gpu_memory_unified"] is True
 
 
-def test_large_apu_carve_out_counts_as_usable_gpu_memory(pretend):
+def test_large_apu_carve_out_counts_as_usable_gpu_memory(fake_machine):
     apu = pci(
         "0000:c5:00.0", "0x1002", driver="amdgpu", device="0x1586",
         mem_info_vram_total="103079215104", mem_info_gtt_total="16777216000",
     ) | node(1, 0xC500, cpu_cores_count=32, simd_count=80)  # fmt: skip
-    machine = pretend(MEMINFO | apu)
+    machine = fake_machine(MEMINFO | apu)
     record = detect(machine.reader, machine.facades).record
     assert (record.get("gpu_shared_memory_mb"), record.get("gpu_memory_mb")) == (114304, 114304)
     assert record.devices[0].memory_mb == 114304
     assert record.satisfies(parse_requirement("gpu[memory_mb>=64GiB]"))
     assert type(record).from_wire(record.to_wire()) == record
     unread = {path: text for path, text in apu.items() if not path.endswith("gtt_total")}
-    machine = pretend(MEMINFO | unread)
+    machine = fake_machine(MEMINFO | unread)
     assert detect(machine.reader, machine.facades).record.get("gpu_shared_memory_mb") == 32000 + 98304
 
 
-def test_gpu_memory_label_is_the_memory_of_the_smallest_gpu(pretend):
-    machine = pretend({**MEMINFO, **CARD, **NVIDIA})
+def test_gpu_memory_label_is_the_memory_of_the_smallest_gpu(fake_machine):
+    machine = fake_machine({**MEMINFO, **CARD, **NVIDIA})
     record = detect(machine.reader, machine.facades).record
     assert record.get("gpu_memory_mb") == 24564
     assert record.satisfies(parse_requirement("gpu[memory_mb>=24000MiB]*2"))
@@ -142,12 +142,12 @@ def test_apu_memory_in_a_small_container_is_bounded_by_host_memory(detected, hos
     assert detected(given)["gpu_memory_mb"] == gib << 10
 
 
-def test_each_partition_of_an_amd_gpu_counts_as_a_gpu(pretend):
+def test_each_partition_of_an_amd_gpu_counts_as_a_gpu(fake_machine):
     given = pci("0000:05:00.0", "0x1002", "0x120000", "amdgpu", device="0x74a1", mem_info_vram_total=str(192 * GIB))
     for number in range(1, 9):
         given |= node(number, 0x0500 | (number - 1) << 28, gfx_target_version=90402)
         given |= {f"{NODES}/{number}/mem_banks/0/properties": f"heap_type 1\nsize_in_bytes {24 * GIB}\n"}
-    machine = pretend(given)
+    machine = fake_machine(given)
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("gpu_count"), found.record.get("gpu_vram_mb")) == (8, 24576)
 

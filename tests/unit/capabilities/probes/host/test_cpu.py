@@ -356,7 +356,7 @@ def test_cpu_count_uses_the_largest_fallback_when_the_online_list_is_unreadable(
         ("(null)\n", set()),
     ],
 )
-def test_cpu_sets_returns_the_cpuset_the_affinity_and_the_isolated_cpus(pretend, text, isolated):
+def test_cpu_sets_returns_the_cpuset_the_affinity_and_the_isolated_cpus(fake_machine, text, isolated):
     files = {
         "/sys/devices/system/cpu/online": "0-7\n",
         "/proc/self/cgroup": "0::/box\n",
@@ -365,5 +365,5 @@ def test_cpu_sets_returns_the_cpuset_the_affinity_and_the_isolated_cpus(pretend,
     }
     if text is not None:
         files["/sys/devices/system/cpu/isolated"] = text
-    machine = pretend(files)
+    machine = fake_machine(files)
     assert cpu_sets(ProbeRun("cpu", machine.reader, machine.facades)) == ({0, 1, 2, 3}, {0, 1}, isolated)

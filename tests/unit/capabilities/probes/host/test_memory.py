@@ -87,8 +87,10 @@ def test_memory_limit_of_an_ancestor_cgroup_applies(detected):
         ({"memory.max": 15 * GIB, "memory.current": GIB}, "/proc/meminfo"),
     ],
 )
-def test_source_of_available_memory_is_the_file_that_limits_it(pretend, files, source):
-    machine = pretend(limits("0::/a\n") | {f"/sys/fs/cgroup/a/{name}": f"{size}\n" for name, size in files.items()})
+def test_source_of_available_memory_is_the_file_that_limits_it(fake_machine, files, source):
+    machine = fake_machine(
+        limits("0::/a\n") | {f"/sys/fs/cgroup/a/{name}": f"{size}\n" for name, size in files.items()}
+    )
     assert ProbeRun("memory", machine.reader, machine.facades).run(detect_memory).sources["ram_available_mb"] == source
 
 
@@ -138,10 +140,10 @@ def test_cgroup_v1_ancestor_without_use_hierarchy_does_not_limit_its_children(de
     assert detected(given)["ram_limit_mb"] == 2048
 
 
-def test_unreadable_memory_limit_gives_a_warning_and_falls_back_to_total_memory(pretend):
+def test_unreadable_memory_limit_gives_a_warning_and_falls_back_to_total_memory(fake_machine):
     from shoal.capabilities.survey import detect
 
-    machine = pretend(limits("0::/a\n") | {"/sys/fs/cgroup/a/memory.max": {"errno": "EACCES"}})
+    machine = fake_machine(limits("0::/a\n") | {"/sys/fs/cgroup/a/memory.max": {"errno": "EACCES"}})
     found = detect(machine.reader, machine.facades)
     assert any("memory.max" in str(warning) and "EACCES" in str(warning) for warning in found.warnings)
     assert found.record.get("ram_limit_mb") == 16000

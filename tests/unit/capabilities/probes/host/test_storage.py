@@ -143,7 +143,7 @@ def test_root_file_system_size_is_reported_in_mebibytes(detected):
     assert detected({"call:shutil.disk_usage(/)": {"total": 10 * 2**30, "free": 2**30}})["disk_root_mb"] == 10240
 
 
-def test_hanging_mount_times_out_with_a_warning_while_other_mounts_are_reported(pretend, monkeypatch):
+def test_hanging_mount_times_out_with_a_warning_while_other_mounts_are_reported(fake_machine, monkeypatch):
     import threading
 
     import attrs
@@ -151,7 +151,7 @@ def test_hanging_mount_times_out_with_a_warning_while_other_mounts_are_reported(
     from shoal.capabilities.probes.host import storage
 
     release = threading.Event()
-    machine = pretend({"call:shutil.disk_usage(/)": {"total": 2**30, "free": 2**20}})
+    machine = fake_machine({"call:shutil.disk_usage(/)": {"total": 2**30, "free": 2**20}})
     facades = attrs.evolve(
         machine.facades,
         disk_usage=lambda path: release.wait(10) if path == "/dead-test" else machine.facades.disk_usage(path),

@@ -41,10 +41,10 @@ def test_distro_name_and_version_are_read_from_os_release(detected, given, distr
     assert (facts.get("distro"), facts.get("distro_version")) == (distro, version)
 
 
-def test_undecodable_hostname_is_omitted_with_a_warning(pretend):
+def test_undecodable_hostname_is_omitted_with_a_warning(fake_machine):
     from shoal.capabilities.survey import detect
 
-    machine = pretend({"/proc/sys/kernel/hostname": "a\ufffdb\n"})
+    machine = fake_machine({"/proc/sys/kernel/hostname": "a\ufffdb\n"})
     found = detect(machine.reader, machine.facades)
     assert found.record.get("hostname") is None
     assert any("hostname" in str(warning) for warning in found.warnings)

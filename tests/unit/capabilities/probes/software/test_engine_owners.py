@@ -27,11 +27,11 @@ def process(name, uid):
 
 
 @pytest.fixture
-def engines(pretend):
+def engines(fake_machine):
     """Returns the detected engines. Accepts processes of these users, of root and of the current user."""
 
     def engines(given, *users):
-        machine = pretend(given)
+        machine = fake_machine(given)
         facades = attrs.evolve(machine.facades, engine_users=root_and_own_uids() | set(users))
         return sample_engines(machine.reader, facades)
 
@@ -58,7 +58,7 @@ def test_setuid_process_named_llama_server_is_judged_by_its_real_uid(engines):
 
 @pytest.mark.parametrize(("uid", "believed"), [(0, True), (STRANGER, False), (OLLAMA, True)])
 @pytest.mark.parametrize("table", ["/proc/net/tcp", "/proc/net/tcp6"])
-def test_ollama_port_owned_by_an_untrusted_user_is_ignored(engines, pretend, uid, believed, table):
+def test_ollama_port_owned_by_an_untrusted_user_is_ignored(engines, fake_machine, uid, believed, table):
     lines = HEAD + listening(22, STRANGER) + listening(11434, STRANGER, state="01") + listening(11434, uid)
     given = {
         VERSION: {"status": 200, "json": {"version": "0.6.2"}},
@@ -69,7 +69,7 @@ def test_ollama_port_owned_by_an_untrusted_user_is_ignored(engines, pretend, uid
     assert found.facts["ollama_running"] is believed
     assert [model.name for model in found.models] == (["qwen:7b"] if believed else [])
     assert bool(found.warnings) is not believed
-    machine = pretend(given)
+    machine = fake_machine(given)
     users = attrs.evolve(machine.facades, engine_users=frozenset({0, OLLAMA}))
     version = detect(machine.reader, users).record.get("tool_ollama_version")
     assert version == ("0.6.2" if believed else None), "the version comes from the same server"

@@ -11,13 +11,13 @@ OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
 PS = "http:GET http://127.0.0.1:11434/api/ps"
 
 
-def test_models_loaded_in_ollama_are_reported_with_vram_and_expiry(pretend):
+def test_models_loaded_in_ollama_are_reported_with_vram_and_expiry(fake_machine):
     models = [
         {"name": "qwen2.5:7b", "size_vram": 5 * 2**30, "expires_at": "2025-10-09T08:53:20.12345Z"},
         {"name": "llama3.1:8b", "size_vram": 0, "expires_at": "2318-01-01T00:00:00Z"},
         {"name": "bad\x00name"}, {"name": 5}, "x", None,
     ]  # fmt: skip
-    machine = pretend(
+    machine = fake_machine(
         {OLLAMA: {"status": 200, "json": {"version": "0.5.7"}}, PS: {"status": 200, "json": {"models": models}}}
     )
     found = detect(machine.reader, machine.facades)
@@ -155,8 +155,8 @@ def test_llama_server_with_a_hidden_process_is_detected_on_its_default_port(dete
     assert detected({url: {"status": 200, "json": other}})["llama_server_running"] is False
 
 
-def test_sample_engines_reports_running_engines_without_a_full_detection(pretend):
-    machine = pretend(llama("-m", "/m/a.gguf"))
+def test_sample_engines_reports_running_engines_without_a_full_detection(fake_machine):
+    machine = fake_machine(llama("-m", "/m/a.gguf"))
     found = sample_engines(machine.reader, machine.facades)
     assert found.facts["llama_server_running"] is True
     assert [(model.name, model.engine) for model in found.models] == [("a", "llama-server")]
@@ -216,8 +216,8 @@ INFO = {
 class Ollama:
     """A server with models on its disk. `infos`: the `model_info` of each; None makes the question fail."""
 
-    def __init__(self, pretend):
-        self._pretend, self._facts, self.asked, self.shown, self.files = pretend, None, [], {}, {}
+    def __init__(self, fake_machine):
+        self._pretend, self._facts, self.asked, self.shown, self.files = fake_machine, None, [], {}, {}
 
     def stored(self, infos, **more):
         def show(_url, body):
@@ -232,8 +232,8 @@ class Ollama:
         return self._facts.store.models
 
 
-def test_ollama_model_details_are_cached_but_failed_lookups_are_retried(pretend):
-    ollama = Ollama(pretend)
+def test_ollama_model_details_are_cached_but_failed_lookups_are_retried(fake_machine):
+    ollama = Ollama(fake_machine)
     whole, vague = ollama.stored({"a": INFO, "b": None})
     assert vague == StoredModel(name="b", engine="ollama", size_mb=40551, quantisation="Q4_K_M")
     shape = {"layers": 80, "heads": 64, "kv_heads": 8, "key_length": 128, "value_length": 128, "context": 131072}
@@ -246,21 +246,21 @@ def test_ollama_model_details_are_cached_but_failed_lookups_are_retried(pretend)
 
 
 @pytest.mark.parametrize(("value", "kv_heads"), [(None, None), ([0, 8, 0], 3), ("8", None), (-1, None), (2**70, None)])
-def test_kv_head_count_is_averaged_for_a_list_and_omitted_if_invalid(pretend, value, kv_heads):
-    (model,) = Ollama(pretend).stored({"a": INFO | {"llama.attention.head_count_kv": value}})
+def test_kv_head_count_is_averaged_for_a_list_and_omitted_if_invalid(fake_machine, value, kv_heads):
+    (model,) = Ollama(fake_machine).stored({"a": INFO | {"llama.attention.head_count_kv": value}})
     assert model.kv_heads == kv_heads
 
 
-def test_ollama_model_gets_its_context_length_and_attention_key_size_detected(pretend):
-    ollama = Ollama(pretend)
+def test_ollama_model_gets_its_context_length_and_attention_key_size_detected(fake_machine):
+    ollama = Ollama(fake_machine)
     ollama.shown["parameters"] = 'stop      "<end>"\nnum_ctx   16384'
     ollama.shown["tensors"] = [{"name": f"blk.{at}.attn_k.weight", "shape": [8192, 256]} for at in (3, 7)]
     (model,) = ollama.stored({"a": INFO | {"llama.attention.head_count_kv": None}})
     assert (model.default_context, model.shape.keys) == (16384, 512)
 
 
-def test_ollama_model_list_is_capped_at_64_and_omits_cloud_models(pretend):
-    ollama = Ollama(pretend)
+def test_ollama_model_list_is_capped_at_64_and_omits_cloud_models(fake_machine):
+    ollama = Ollama(fake_machine)
     assert (ollama.stored({"a": INFO}, remote_host="https://cloud.example"), ollama.asked) == ((), [])
     models = ollama.stored(dict.fromkeys([*map(str, range(99)), "z"], INFO))
     assert (len(models), models[0].name) == (64, "z")
@@ -269,8 +269,8 @@ def test_ollama_model_list_is_capped_at_64_and_omits_cloud_models(pretend):
 @pytest.mark.parametrize(
     ("environ", "settings"), [({"errno": "EACCES"}, (16384, "q8_0")), ("OLLAMA_CONTEXT_LENGTH=512\0", (512, None))]
 )
-def test_ollama_settings_come_from_the_systemd_unit_if_its_environment_is_unreadable(pretend, environ, settings):
-    ollama = Ollama(pretend)
+def test_ollama_settings_come_from_the_systemd_unit_if_its_environment_is_unreadable(fake_machine, environ, settings):
+    ollama = Ollama(fake_machine)
     ollama.files = process(7, "ollama", "serve") | {
         "/proc/7/environ": environ,
         "/etc/systemd/system/ollama.service": "Environment=OLLAMA_CONTEXT_LENGTH=1 OLLAMA_KV_CACHE_TYPE=q8_0\n",

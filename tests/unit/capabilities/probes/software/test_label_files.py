@@ -19,8 +19,8 @@ HOOKS = "/etc/shoal/probes.d"
 OPEN_HOOK = {"uid": 0, "mode": 0o100755}
 
 
-def read(pretend, given):
-    machine = pretend(given)
+def read(fake_machine, given):
+    machine = fake_machine(given)
     return ProbeRun("labels.d", machine.reader, machine.facades).run(lambda probe: read_label_files(probe, DIR))
 
 
@@ -28,15 +28,15 @@ def hooks(reader, facades):
     return ProbeRun("probes.d", reader, facades).run(lambda probe: run_hooks(probe, HOOKS))
 
 
-def test_toml_labels_keep_their_toml_types(pretend):
+def test_toml_labels_keep_their_toml_types(fake_machine):
     text = 'rack = "b12"\nslots = 4\nfast = true\nnumber = "4"\n"vendor.example.com/x" = false\n'
-    assert read(pretend, {f"{DIR}/10-rack.toml": text}).labels == {
+    assert read(fake_machine, {f"{DIR}/10-rack.toml": text}).labels == {
         "rack": "b12", "slots": 4, "fast": True, "number": "4", "vendor.example.com/x": False,
     }  # fmt: skip
 
 
-def test_toml_labels_may_be_inside_a_labels_table(pretend):
-    assert read(pretend, {f"{DIR}/a.toml": '[labels]\nzone = "b"\n'}).labels == {"zone": "b"}
+def test_toml_labels_may_be_inside_a_labels_table(fake_machine):
+    assert read(fake_machine, {f"{DIR}/a.toml": '[labels]\nzone = "b"\n'}).labels == {"zone": "b"}
 
 
 @pytest.mark.parametrize(
@@ -95,32 +95,32 @@ def test_invalid_nfd_lines_are_skipped_with_a_warning_naming_the_line():
 
 
 @pytest.mark.parametrize("name", ["a", "a.toml"])
-def test_a_byte_order_mark_is_no_part_of_the_first_line(pretend, name):
+def test_a_byte_order_mark_is_no_part_of_the_first_line(fake_machine, name):
     text = "\ufeffrack = 1\r\nslots = 2\r\n"
-    findings = read(pretend, {f"{DIR}/{name}": text})
+    findings = read(fake_machine, {f"{DIR}/{name}": text})
     assert (findings.labels, findings.warnings) == ({"rack": 1, "slots": 2}, [])
 
 
-def test_label_file_that_is_not_utf_8_is_skipped_with_a_hint_to_save_as_utf_8(pretend):
-    findings = read(pretend, {f"{DIR}/a": "\ufffd\ufffdr\0a\0c\0k\0=\0001\0", f"{DIR}/b": "y=1\n"})
+def test_label_file_that_is_not_utf_8_is_skipped_with_a_hint_to_save_as_utf_8(fake_machine):
+    findings = read(fake_machine, {f"{DIR}/a": "\ufffd\ufffdr\0a\0c\0k\0=\0001\0", f"{DIR}/b": "y=1\n"})
     assert findings.labels == {"y": 1}
     assert "save the file as UTF-8" in str(findings.warnings[0])
 
 
-def test_duplicate_key_gives_a_warning_naming_both_locations(pretend):
-    findings = read(pretend, {f"{DIR}/a": "rack=1\nother=2\nrack=3\n"})
+def test_duplicate_key_gives_a_warning_naming_both_locations(fake_machine):
+    findings = read(fake_machine, {f"{DIR}/a": "rack=1\nother=2\nrack=3\n"})
     assert findings.labels == {"rack": 3, "other": 2}
     assert [str(warning) for warning in findings.warnings] == [
         f"labels.d: {DIR}/a, line 3: rack is also set by line 1; the value from line 3 is used"
     ]
-    findings = read(pretend, {f"{DIR}/a.toml": "rack = 1\n[labels]\nrack = 2\n"})
+    findings = read(fake_machine, {f"{DIR}/a.toml": "rack = 1\n[labels]\nrack = 2\n"})
     assert (findings.labels, len(findings.warnings)) == ({"rack": 2}, 1)
-    findings = read(pretend, {f"{DIR}/a.toml": 'rack = 1\nother = 2\n"rack" = 4\nrack = 3\nother = 5\n'})
+    findings = read(fake_machine, {f"{DIR}/a.toml": 'rack = 1\nother = 2\n"rack" = 4\nrack = 3\nother = 5\n'})
     assert findings.labels == {"rack": 3, "other": 5}
     assert f"labels.d: {DIR}/a.toml, line 5: other is also set on line 2; the value on line 5 is used" in map(
         str, findings.warnings
     )
-    findings = read(pretend, {f"{DIR}/10-a": "rack=1\n", f"{DIR}/20-b.toml": "rack = 2\n"})
+    findings = read(fake_machine, {f"{DIR}/10-a": "rack=1\n", f"{DIR}/20-b.toml": "rack = 2\n"})
     assert findings.labels == {"rack": 2}
     assert [str(warning) for warning in findings.warnings] == [
         f"labels.d: {DIR}/20-b.toml: rack is also set in {DIR}/10-a; the value from {DIR}/20-b.toml is used"
@@ -133,11 +133,11 @@ def test_label_with_the_shoal_export_prefix_is_skipped_with_a_warning():
     assert "marks labels that shoal exported" in str(findings.warnings[0])
 
 
-def test_later_label_files_override_earlier_files_and_hidden_or_backup_files_are_skipped(pretend):
+def test_later_label_files_override_earlier_files_and_hidden_or_backup_files_are_skipped(fake_machine):
     given = {
         f"{DIR}/{name}": f"x={number}\n" for number, name in enumerate((".hidden", "10-a", "20-b", "30-c~", "z.bak"))
     }
-    findings = read(pretend, given)
+    findings = read(fake_machine, given)
     assert findings.labels == {"x": 2}
     assert findings.sources == {"x": f"{DIR}/20-b"}
 
@@ -145,30 +145,30 @@ def test_later_label_files_override_earlier_files_and_hidden_or_backup_files_are
 @pytest.mark.parametrize(
     "status", [{"uid": 4242, "mode": 0o100644}, {"uid": 0, "mode": 0o100666}, {"uid": 0, "mode": 0o100664}]
 )
-def test_label_file_writable_by_other_users_is_ignored(pretend, status):
-    findings = read(pretend, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR}/a)": status})
+def test_label_file_writable_by_other_users_is_ignored(fake_machine, status):
+    findings = read(fake_machine, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR}/a)": status})
     assert findings.labels == {}
     assert "not read" in str(findings.warnings[0])
 
 
-def test_label_directory_writable_by_other_users_is_ignored(pretend):
-    findings = read(pretend, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR})": {"uid": 0, "mode": 0o040777}})
+def test_label_directory_writable_by_other_users_is_ignored(fake_machine):
+    findings = read(fake_machine, {f"{DIR}/a": "x=1\n", f"call:os.stat({DIR})": {"uid": 0, "mode": 0o040777}})
     assert findings.labels == {}
     assert DIR in str(findings.warnings[0])
 
 
-def test_a_file_that_is_too_long_is_not_read(pretend):
-    findings = read(pretend, {f"{DIR}/a": "x=1\n" * 20_000, f"{DIR}/b": "y=1\n"})
+def test_a_file_that_is_too_long_is_not_read(fake_machine):
+    findings = read(fake_machine, {f"{DIR}/a": "x=1\n" * 20_000, f"{DIR}/b": "y=1\n"})
     assert findings.labels == {"y": 1}
 
 
 @pytest.mark.parametrize("content", [{"errno": "EACCES"}, {"errno": "EIO"}, {"dir": []}])
-def test_unreadable_label_file_does_not_prevent_reading_other_label_files(pretend, content):
-    assert read(pretend, {f"{DIR}/a": content, f"{DIR}/b": "y=1\n"}).labels == {"y": 1}
+def test_unreadable_label_file_does_not_prevent_reading_other_label_files(fake_machine, content):
+    assert read(fake_machine, {f"{DIR}/a": content, f"{DIR}/b": "y=1\n"}).labels == {"y": 1}
 
 
-def test_operator_labels_override_what_was_detected(pretend):
-    machine = pretend(
+def test_operator_labels_override_what_was_detected(fake_machine):
+    machine = fake_machine(
         {
             "/proc/sys/kernel/hostname": "old\n",
             f"{HOOKS}/a": "",
@@ -192,29 +192,31 @@ def test_operator_labels_override_what_was_detected(pretend):
         ({"errno": "ENOEXEC"}, "ENOEXEC"),
     ],
 )
-def test_failing_hook_adds_no_labels_and_gives_a_warning(pretend, answer, words):
+def test_failing_hook_adds_no_labels_and_gives_a_warning(fake_machine, answer, words):
     given = {f"{HOOKS}/a": "", f"{HOOKS}/b": "", "cmd:a": answer, "cmd:b": "y=1\n"}
-    machine = pretend(given | {f"call:os.stat({HOOKS}/{name})": OPEN_HOOK for name in "ab"})
+    machine = fake_machine(given | {f"call:os.stat({HOOKS}/{name})": OPEN_HOOK for name in "ab"})
     findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {"y": 1}
     assert words in str(findings.warnings[0])
 
 
-def test_a_hook_that_is_not_executable_is_not_run(pretend):
-    machine = pretend({f"{HOOKS}/a": "", "cmd:a": "x=1\n"})
+def test_a_hook_that_is_not_executable_is_not_run(fake_machine):
+    machine = fake_machine({f"{HOOKS}/a": "", "cmd:a": "x=1\n"})
     findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {}
     assert "not executable" in str(findings.warnings[0])
 
 
-def test_a_hook_of_someone_else_is_not_run(pretend):
-    machine = pretend({f"{HOOKS}/a": "", "cmd:a": "x=1\n", f"call:os.stat({HOOKS}/a)": {"uid": 4242, "mode": 0o100755}})
+def test_a_hook_of_someone_else_is_not_run(fake_machine):
+    machine = fake_machine(
+        {f"{HOOKS}/a": "", "cmd:a": "x=1\n", f"call:os.stat({HOOKS}/a)": {"uid": 4242, "mode": 0o100755}}
+    )
     findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {}
     assert "owned by user 4242" in str(findings.warnings[0])
 
 
-def test_hook_runs_unprivileged_with_a_timeout_and_an_output_limit(pretend):
+def test_hook_runs_unprivileged_with_a_timeout_and_an_output_limit(fake_machine):
     import attrs
 
     seen = {}
@@ -225,38 +227,38 @@ def test_hook_runs_unprivileged_with_a_timeout_and_an_output_limit(pretend):
 
         return ProgramAnswer(code=0, output="x=1\n")
 
-    machine = pretend({f"{HOOKS}/a": "", f"call:os.stat({HOOKS}/a)": OPEN_HOOK})
+    machine = fake_machine({f"{HOOKS}/a": "", f"call:os.stat({HOOKS}/a)": OPEN_HOOK})
     facades = attrs.evolve(machine.facades, run=run)
     assert hooks(machine.reader, facades).labels == {"x": 1}
     assert seen == {"argv": (f"{HOOKS}/a",), "seconds": 5.0, "limit": 65536, "unprivileged": True}
 
 
-def test_key_set_by_both_a_hook_and_a_file_gives_a_warning_naming_both(pretend):
+def test_key_set_by_both_a_hook_and_a_file_gives_a_warning_naming_both(fake_machine):
     given = {
         f"{HOOKS}/a": "",
         f"call:os.stat({HOOKS}/a)": OPEN_HOOK,
         f"cmd:{HOOKS}/a": "rack=1\n",
         f"{DIR}/b": "rack=2\n",
     }
-    machine = pretend(given)
+    machine = fake_machine(given)
     found = detect(machine.reader, machine.facades)
     assert found.record.get("rack") == 2
     warning = f"labels.d: {DIR}/b: rack is also set in {HOOKS}/a; the value from {DIR}/b is used"
     assert warning in map(str, found.warnings)
 
 
-def test_warnings_about_duplicate_label_keys_are_capped_and_sanitized(pretend):
+def test_warnings_about_duplicate_label_keys_are_capped_and_sanitized(fake_machine):
     hook, text = f"{HOOKS}/a\x1b", "".join(f"key_{number}=1\n" for number in range(100))
-    machine = pretend({hook: "", f"call:os.stat({hook})": OPEN_HOOK, f"cmd:{hook}": text, f"{DIR}/b": text})
+    machine = fake_machine({hook: "", f"call:os.stat({hook})": OPEN_HOOK, f"cmd:{hook}": text, f"{DIR}/b": text})
     warnings = detect(machine.reader, machine.facades).warnings
     assert [warning.reason for warning in warnings if warning.probe == "labels.d"] == [
         f"key_{number} is also set in {HOOKS}/a; the value from {DIR}/b is used" for number in range(WARNINGS_PER_PROBE)
     ]
 
 
-def test_oversized_custom_labels_are_dropped_while_detected_labels_are_kept(pretend):
+def test_oversized_custom_labels_are_dropped_while_detected_labels_are_kept(fake_machine):
     text = "".join(f"label_{number}={'x' * 200}\n" for number in range(280))
-    machine = pretend({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
+    machine = fake_machine({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
     found = detect(machine.reader, machine.facades)
     assert found.record.get("hostname") == "node7"
     assert found.record.get("label_1") is None
@@ -264,9 +266,9 @@ def test_oversized_custom_labels_are_dropped_while_detected_labels_are_kept(pret
     found.record.to_wire()
 
 
-def test_dropped_labels_do_not_appear_in_the_label_sources(pretend):
+def test_dropped_labels_do_not_appear_in_the_label_sources(fake_machine):
     text = "hostname=other\n" + "".join(f"label_{number}={'x' * 200}\n" for number in range(280))
-    machine = pretend({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
+    machine = fake_machine({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
     found = detect(machine.reader, machine.facades)
     assert (found.record.get("hostname"), found.sources["hostname"]) == ("node7", "/proc/sys/kernel/hostname")
     assert "label_1" not in found.sources

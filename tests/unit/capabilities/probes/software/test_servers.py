@@ -31,9 +31,9 @@ def answering(place, row, status=200):
 
 
 @pytest.fixture
-def servers(pretend):
+def servers(fake_machine):
     def servers(given, **facades):
-        machine = pretend(given)
+        machine = fake_machine(given)
         return sample_engines(machine.reader, attrs.evolve(machine.facades, **facades)).servers
 
     return servers

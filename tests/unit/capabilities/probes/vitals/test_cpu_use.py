@@ -30,10 +30,10 @@ def counters(seconds, busy, used):
 
 
 @pytest.fixture
-def loads(pretend, monkeypatch):
+def loads(fake_machine, monkeypatch):
     def loads(files, average, busy, used=0, *, times=(100, 110)):
         """Returns `load1_centi` after a slow reading at each of these times."""
-        machine = pretend(files | counters(0, busy, used) | {"/proc/loadavg": f"{average:.2f} 0.00 0.00 1/9 9\n"})
+        machine = fake_machine(files | counters(0, busy, used) | {"/proc/loadavg": f"{average:.2f} 0.00 0.00 1/9 9\n"})
         sampling, found = Sampler(machine.reader, machine.facades), []
         for now in times:
             monkeypatch.setattr(sampler, "time", SimpleNamespace(monotonic=lambda now=now: now))
