@@ -55,7 +55,10 @@ def released_tables(release=RELEASE):
     for name, value in vars(effects).items():
         if isinstance(value, type) and value is not effects.Purpose:
             setattr(its_effects, name, value)
-    return importlib.import_module(f"{package.__name__}.simulator.shared_tables")
+    tables = importlib.import_module(f"{package.__name__}.simulator.shared_tables")
+    # `at_rest` looks up the node class by its current name. Releases up to 0.16.0 call it `SharingNode`.
+    tables.SharedTableNode = tables.SharingNode
+    return tables
 
 
 def at_rest(count, seed, *, releases=(shared_tables,)):

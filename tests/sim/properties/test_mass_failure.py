@@ -31,9 +31,8 @@ def test_p18_no_node_is_declared_dead_during_a_short_partition(count, seconds):
     assert figures.seconds <= seconds + 4
 
 
-@pytest.mark.big
 @pytest.mark.parametrize("scene", [scenes.short_split, scenes.stalls, scenes.loss])
-@pytest.mark.parametrize("count", [100, 300])
+@pytest.mark.parametrize("count", [40, big(100), big(300)])
 def test_mass_failure_detection_adds_no_false_positives_compared_to_an_older_release(scene, count):
     released = scenes.released_tables()
     before, now, mixed = (

@@ -69,9 +69,8 @@ def test_no_node_is_declared_dead_during_repeated_15_s_outages_with_send_errors(
     assert [faults.false_deaths(cluster, fault, 15.0) for _ in range(2)] == [0, 0]
 
 
-@pytest.mark.big
 @pytest.mark.parametrize("fault", NOTICED_BY_ALL + NOTICED_BY_SOME)
-@pytest.mark.parametrize("count", [3, 5, 12])
+@pytest.mark.parametrize("count", [3, pytest.param(5, marks=pytest.mark.big), pytest.param(12, marks=pytest.mark.big)])
 def test_short_outages_cause_no_more_false_positives_than_in_an_older_release(fault, count):
     def false_deaths(*releases):
         runs = [(seed, seconds) for seed in range(4) for seconds in (6.0, 15.0)]
