@@ -8,7 +8,7 @@ Times are in microseconds, as the median of repeated runs. Requirements, tasks a
 no answer comes from a cache. The `repeated` figures ask the same again. Each `need_*` figure is the time of the order
 by need as a ratio to that of `banded`, for the same tasks in the same run.
 
-With `--release`, `place` of a model is compared with release 0.2.0. Each has a process with the same cluster, and they
+With `--release`, `place` of a model is compared with release 0.16.0. Each has a process with the same cluster, and they
 take turns. `median` and `sum` are ratios of CPU times; the sum includes the first call for each model.
 
 With `--find`, `find_suitable_nodes` is compared with release 0.10.0 in the same way. One node changes before each call,
@@ -395,7 +395,7 @@ def serve_find(count):
 
 def compare_place(count=10_000, calls=200):
     cases = [f"{state} {kind}" for state in ("idle", "busy") for kind in WORDS]
-    against_release("78ccd073", ["--serve", str(count)], cases, calls)
+    against_release("183dfda5", ["--serve", str(count)], cases, calls)
 
 
 def compare_find(count=1000, calls=400):

@@ -80,7 +80,7 @@ class Caller:
     def now(self):
         return 0.0 if self.site.is_current else self.site.now  # at 0, every load is fresh
 
-    unix = now
+    unix_time = now
 
     async def run(self, call, arguments, _caller):
         node = arguments["node"]

@@ -58,8 +58,12 @@ def search_ms(agent, rules):
             taken_domains=frozenset(site.anti_affinity_domain for site in sites if site.anti_affinity_domain),
             workers_per_domain=tuple(Counter(site.spread_domain for site in sites if site.spread_domain).items()),
         )
-    free = finder.find_free_nodes(search)
-    assert free.names_by_id, free.no_capacity_reason
+    if hasattr(finder, "find_free_nodes"):
+        free = finder.find_free_nodes(search)
+        assert free.names_by_id, free.no_capacity_reason
+    else:  # With `--released`, this also runs under older releases. Up to 0.16.0, they have other names.
+        free = finder.find(search)
+        assert free.names, free.why_none
     return 1000 * (time.process_time() - began)
 
 
