@@ -80,7 +80,7 @@ class SubmitBatchV04(SubmitBatch, kind="submit-0.4"):
     """Submits a job with options that a queue of release 0.3 would silently drop.
 
     A queue of 0.3 does not know this message type, and so refuses the job. See
-    `BatchJob.required_and_optional_features_unknown_to_v0_3`.
+    `BatchJob.features_that_older_queues_ignore`.
     """
 
 
