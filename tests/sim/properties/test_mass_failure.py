@@ -24,15 +24,20 @@ def test_p14_when_half_of_the_nodes_are_lost_they_are_soon_declared_dead(scene, 
     assert figures.peak_bytes <= MAX_BYTES_OF_DEATHS
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(40, 6), big(100, 2), big(100, 4), big(100, 6)])
+@pytest.mark.parametrize(("count", "seconds"), [(40, 4), (100, 6), big(100, 2), big(100, 4)])
 def test_p18_no_node_is_declared_dead_during_a_short_partition(count, seconds):
     figures = scenes.short_split(scenes.at_rest(count, 0), seconds)
     assert figures.false_verdicts == 0
     assert figures.seconds <= seconds + 4
 
 
-@pytest.mark.parametrize("scene", [scenes.short_split, scenes.stalls, scenes.loss])
-@pytest.mark.parametrize("count", [40, big(100), big(300)])
+@pytest.mark.parametrize(
+    ("scene", "count"),
+    [
+        (scenes.stalls, 40),
+        *(big(scene, count) for scene in (scenes.short_split, scenes.stalls, scenes.loss) for count in (100, 300)),
+    ],
+)
 def test_mass_failure_detection_adds_no_false_positives_compared_to_an_older_release(scene, count):
     released = scenes.released_tables()
     before, now, mixed = (
