@@ -24,7 +24,7 @@ def test_p14_when_half_of_the_nodes_are_lost_they_are_soon_declared_dead(scene, 
     assert figures.peak_bytes <= MAX_BYTES_OF_DEATHS
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(40, 4), (100, 6), big(100, 2), big(100, 4)])
+@pytest.mark.parametrize(("count", "seconds"), [(40, 6), (100, 6), big(100, 2), big(100, 4)])
 def test_p18_no_node_is_declared_dead_during_a_short_partition(count, seconds):
     figures = scenes.short_split(scenes.at_rest(count, 0), seconds)
     assert figures.false_verdicts == 0
