@@ -61,7 +61,7 @@ def search_ms(agent, rules):
     if hasattr(finder, "find_free_nodes"):
         free = finder.find_free_nodes(search)
         assert free.names_by_id, free.no_capacity_reason
-    else:  # `--released` also runs this function under older releases. Those up to 0.16.0 use these names.
+    else:  # `--released` also runs this function under older releases, and 0.14.0 to 0.16.0 use these names.
         free = finder.find(search)
         assert free.names, free.why_none
     return 1000 * (time.process_time() - began)
