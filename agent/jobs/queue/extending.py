@@ -51,7 +51,7 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
             raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {array}")
         _check_job_schedulable_with_new_time_limit(agent, spec.replace(terms=spec.terms.replace(time_s=new_limit_s)))
     claims = job["claims"]
-    extendable = _extend_claim_time_limits(agent, claims, {"by_s": by_s, "check": True})
+    extendable = _extend_claim_time_limits(agent, claims, by_s, is_dry_run=True)
     if len(extendable) < len(claims):
         _raise_if_any_task_state_unknown(queue, target)
 
@@ -63,7 +63,7 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
         claims = job["claims"]
         waiting_count = job["waiting"]
     try:
-        extended = _extend_claim_time_limits(agent, claims, {"by_s": by_s})
+        extended = _extend_claim_time_limits(agent, claims, by_s, is_dry_run=False)
     except ShoalError:
         # A node can refuse despite the check, as when its disk is full. Restore the job's limit, or else a second
         # attempt would add the time twice.
@@ -100,22 +100,35 @@ def _raise_if_any_task_state_unknown(queue: QueueClient, target: JobId) -> None:
         raise TryAgain(f"{task['id']} cannot be extended now: {task['reason']}", hint="nothing was extended")
 
 
-def _extend_claim_time_limits(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
+def _extend_claim_time_limits(
+    agent: JobClient, claims: dict[str, str], by_s: float, *, is_dry_run: bool
+) -> list[dict[str, Any]]:
     """Calls the agent's `extend` for each claim, and returns the answers. `claims` maps task ids to claim ids.
 
-    Claims that are not found are skipped. Any other error is raised, with a hint on what has been extended so far.
+    Claims that are not found are skipped. Any other error is raised after the earlier extensions have been undone, with
+    a hint on the tasks that keep the time.
     """
-    answers: list[dict[str, Any]] = []
+    answers: dict[str, dict[str, Any]] = {}
     for task, claim_id in claims.items():
         try:
-            answers.append(agent.call("extend", {"claim_id": claim_id, **args}))
+            answers[task] = agent.call("extend", {"claim_id": claim_id, "by_s": by_s, "check": is_dry_run})
         except NoMatch:  # the task has just ended
             continue
         except ShoalError as error:
-            if answers and not args.get("check"):
-                error.hint = f"{len(answers)} tasks before {task} have got the time"
+            extended = [] if is_dry_run else list(answers)
+            if kept := [other for other in extended if not _undo_extension(agent, claims[other], by_s)]:
+                error.hint = f"only these tasks have got the time: {', '.join(kept)}"
             elif len(claims) > 1:
                 other_task = next(other for other in claims if other != task)
                 error.hint = "nothing was extended; you can extend single tasks, such as " + other_task
             raise
-    return answers
+    return list(answers.values())
+
+
+def _undo_extension(agent: JobClient, claim_id: str, by_s: float) -> bool:
+    """Takes `by_s` seconds back from a claim. Returns False if it keeps them, as on a silent node or one of 0.17.0."""
+    try:
+        agent.call("extend", {"claim_id": claim_id, "by_s": by_s, "undo": True})
+    except ShoalError as error:
+        return isinstance(error, NoMatch)  # the task has ended
+    return True

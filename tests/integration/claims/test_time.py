@@ -5,7 +5,7 @@ import functools
 import pytest
 import structlog
 import trio
-from shoal.agent.errors import NoMatch, Refused
+from shoal.agent.errors import NoMatch, Refused, ShoalError, StateUnusable
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 
@@ -28,6 +28,10 @@ async def prospects(lab, count):
 
 async def extend(lab, node, claim_id, seconds):
     return (await lab.call(node, "extend", claim_id=claim_id, by_s=seconds))["left_s"]
+
+
+async def time_limits(lab):
+    return [claim["time_s"] for claim in await lab["desk"].claims(all=True)]
 
 
 async def with_short_node(lab, gpus=1):
@@ -160,7 +164,40 @@ async def test_group_is_not_extended_past_the_max_time_of_any_of_its_nodes(open_
         with pytest.raises(Refused, match="would run for 3h, but max_time on short is 2h") as refusal:
             await extend(lab, "desk", "pair", 2 * HOUR)
         assert refusal.value.hint == "at most 1h can be added"
-        assert [claim["time_s"] for claim in await lab["desk"].claims(all=True)] == [HOUR, HOUR]
+        assert await time_limits(lab) == [HOUR, HOUR]
+
+
+async def test_no_copy_keeps_an_extension_that_one_node_cannot_store(open_lab, monkeypatch):
+    async def refuse(_claim):
+        raise StateUnusable("/state", "No space left on device")
+
+    async with open_lab(desk=1, box=1, full=1) as lab:
+        await lab.call("desk", "reserve", claim_id="trio", gpus=1, copies=3, time_s=HOUR)
+        with monkeypatch.context() as patch:
+            patch.setattr(lab.books("full"), "extend_time_limit", refuse)
+            with pytest.raises(ShoalError, match="No space"):
+                await extend(lab, "desk", "trio", HOUR)
+        assert await time_limits(lab) == [HOUR] * 3
+        assert await extend(lab, "desk", "trio", HOUR) == pytest.approx(2 * HOUR, abs=80)
+        assert await time_limits(lab) == [2 * HOUR] * 3
+
+
+@pytest.mark.parametrize("lead_s", [600, HOUR])
+async def test_a_copy_that_has_kept_extra_time_does_not_get_it_twice(open_lab, lead_s):
+    async with open_lab(desk=1, box=1) as lab:
+        await lab.call("desk", "reserve", claim_id="pair", gpus=1, copies=2, time_s=HOUR)
+        await extend(lab, "desk", "pair.0", lead_s)
+        answer = await lab.call("desk", "extend", claim_id="pair", by_s=HOUR)
+        assert sorted(answer["claim_ids"]) == ["pair.0", "pair.1"]
+        assert await time_limits(lab) == [2 * HOUR] * 2
+
+
+async def test_an_extension_is_not_undone_if_the_work_would_lose_its_grace_period(open_lab):
+    async with open_lab(desk=1) as lab:
+        await lab.call("desk", "reserve", claim_id="a", gpus=1, time_s=HOUR, grace_s=600)
+        with pytest.raises(Refused):
+            await lab.call("desk", "extend", claim_id="a", by_s=HOUR, undo=True)
+        assert await time_limits(lab) == [HOUR]
 
 
 async def test_a_backfilled_claim_is_extended_only_until_the_waiter_can_start(open_lab):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.commands.jobs import control
-from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
+from shoal.agent.errors import BadArgument, NoMatch, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs.detached import state_dirs
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.queue import extending, server
@@ -57,19 +57,33 @@ def test_extend_raises_try_again_for_a_task_whose_node_is_not_in_the_cluster(spe
     assert [each.time_s for each in asked if isinstance(each, SetTimeLimit)] == [None]
 
 
-def test_a_job_keeps_its_time_limit_if_its_node_cannot_store_the_extension(spec):
+@pytest.mark.parametrize(
+    ("old_node", "kept_s", "hint"),
+    [
+        (None, 0, "nothing was extended; you can extend single tasks, such as 1_1"),
+        ("a", 30, "only these tasks have got the time: 1_1"),
+    ],
+)
+def test_a_job_keeps_its_time_limits_if_a_node_cannot_store_the_extension(spec, old_node, kept_s, hint):
     def call(_name, args):
-        if not args.get("check"):
+        if args.get("check"):
+            return
+        if args["claim_id"] == "full":
             raise TryAgain("No space left on device")
+        if "undo" in args and args["claim_id"] == old_node:
+            raise BadArgument("argument undo: there is no such argument")
+        added[args["claim_id"]] += -args["by_s"] if args.get("undo") else args["by_s"]
 
     def ask(request):
         limits.append(request.time_s)
-        return {"spec": spec.replace(terms=spec.terms.replace(time_s=60)).to_map(), "waiting": 0, "claims": {"1": "c"}}
+        claims = {"1_1": "a", "1_2": "b", "1_3": "full", "1_4": "c"}
+        return {"spec": spec.replace(terms=spec.terms.replace(time_s=60)).to_map(), "waiting": 0, "claims": claims}
 
-    limits, agent = [], SimpleNamespace(version=lambda: "0.17.0", call=call)
-    with pytest.raises(TryAgain, match="No space"):
-        extending.extend_job(agent, SimpleNamespace(call=ask), JobId(job=1), 30)
-    assert limits == [None, 90, 60]
+    limits, added = [], {"a": 0, "b": 0, "c": 0}
+    with pytest.raises(TryAgain, match="No space") as refusal:
+        extending.extend_job(SimpleNamespace(call=call), SimpleNamespace(call=ask), JobId(job=1), 30)
+    assert (limits, added) == ([None, 90, 60], {"a": kept_s, "b": 0, "c": 0})
+    assert refusal.value.hint == hint
 
 
 @pytest.mark.parametrize("here", ["new-id", "beta"])
