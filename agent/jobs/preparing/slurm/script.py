@@ -47,6 +47,8 @@ class JobScript:
         self._amounts = (1, 0, 0)
         # The directives, of `output` and `error`, whose file no flag has replaced. `apply_directives` adds them.
         self._obeyed_log_directives: set[str] = set()
+        # The directory of `--chdir`, unless a flag has replaced it. `apply_directives` sets it.
+        self._chdir = ""
         # Split the `#!` line as Linux does: everything after the program is a single argument.
         self._interpreter = shebang[2:].strip().split(None, 1)
 
@@ -79,6 +81,9 @@ class JobScript:
             with contextlib.suppress(ValueError):
                 memory_mib = parse_mebibytes(str(options.memory))
         self._amounts = cpus, gpus, memory_mib
+        # A service that an earlier release has installed keeps its directory, which is `--chdir` on top of `--cwd`.
+        if not options.cwd or self._directives.is_lenient:
+            self._chdir = values.get("chdir", "")
         options = self._apply_node_count(options)
         array, max_running = values.get("array", (None, None))
         options = options.with_defaults(
@@ -179,7 +184,7 @@ class JobScript:
         values = self._directives.values
         spec = batch.spec
         cpus, gpus, _ = self._amounts
-        directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
+        directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(self._chdir)))
 
         # Collect the variables that the script and all its child processes get.
         exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", _EXPORT_ALL).assigned}

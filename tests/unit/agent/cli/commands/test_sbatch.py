@@ -9,10 +9,11 @@ from shoal.agent.cli.commands.jobs.options import build_job_options, parse_job_c
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import Unreachable, UsageError
 from shoal.agent.jobs.keeper.in_place import SLURM_PROLOGUE
+from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.model.spec import JobSpec, JobTerms
 from shoal.agent.jobs.preparing.slurm.sbatch import SbatchDirectives, convert_log_pattern
 from shoal.agent.jobs.preparing.slurm.sbatch_options import IGNORED_DIRECTIVES
-from shoal.agent.jobs.preparing.slurm.script import load_job_script
+from shoal.agent.jobs.preparing.slurm.script import JobScript, load_job_script
 from shoal.agent.jobs.preparing.slurm.shell import with_slurm_emulation_prologue
 from shoal.agent.jobs.queue.batch import BatchJob, validated_log_pattern
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -128,6 +129,18 @@ def test_command_line_flags_override_directives_and_the_values_derived_from_them
 def test_depend_and_chdir_directives_set_dependencies_and_working_directory(read):
     batch = read(script("--depend=afterok:1:2_3,afterany:4,5", "--chdir ../runs"))[1]
     assert (batch.after, batch.after_any, batch.spec.directory) == (["1", "2_3"], ["4", "5"], b"/runs")
+
+
+@pytest.mark.parametrize("line", ["--chdir=/elsewhere", "-D runs"])
+def test_cwd_flag_overrides_the_chdir_directive(read, line):
+    assert read(script(line), "--cwd", "/data")[1].spec.directory == b"/data"
+
+
+def test_service_of_an_earlier_release_keeps_its_directory():
+    installed = JobScript("job.sh", script("-D /runs"), is_lenient=True)
+    installed.apply_directives(JobOptions(command=["job.sh"], cwd="/data"))
+    spec = JobSpec(arguments=[], directory=b"/data", variables={}, request={}, terms=JobTerms())
+    assert installed.add_script_to_job(BatchJob(spec=spec), None).spec.directory == b"/runs"
 
 
 @pytest.mark.parametrize(
