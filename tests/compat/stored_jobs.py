@@ -11,6 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import msgpack
 import scene
 from job_processes import kill_all, processes_of
 from releases import TODAY, unpacked
@@ -41,9 +42,9 @@ WORKERS = (
     (("--publish", "web", "--health", "/", "--retries", "1", *SERVE), "running"),  # it loses power with job 4
     (("--publish", "web", "--after", "6", *SERVE), "waiting"),
 )
-# Job 11, of a release that has fixed ports. No other test takes this one.
-PORT = 20900
-_TERMS = ("--port", str(PORT), "--health", "/", "--health-time", "40s", "--drain-time", "2s")
+# Job 11, of a release that has fixed ports. `install` replaces this port by a free one.
+_PORT = 20900
+_TERMS = ("--port", str(_PORT), "--health", "/", "--health-time", "40s", "--drain-time", "2s")
 FIXED = ((("--publish", "fixed", *_TERMS, "--after", "6", *SERVE), "waiting"),)
 # Job 12, of a release that has turns: a waiting on-demand worker, as its supervisor submits it after a failed load.
 _TAKE_TURNS = """
@@ -145,8 +146,16 @@ def _fail_as_foreign(release, agent, home):
     wait_until(lambda: tasks(release, agent, home)["13"]["state"] == "failed", "the end of the foreign program")
 
 
-def install(release, agent, home):
-    """Copies the folder `jobs` of a release, as if it was just written in this home on the agent's node."""
+def _port_field(port):
+    """Returns the bytes with which a job stores its port. They have one length for all ports from 256 up."""
+    return msgpack.packb("port") + msgpack.packb(port)
+
+
+def install(release, agent, home, port):
+    """Copies the folder `jobs` of a release, as if it was just written in this home on the agent's node.
+
+    `port` becomes the fixed port of job 11.
+    """
     folder, node_id = scene.HERE / release / "jobs", agent.node_id
     origin = json.loads(folder.with_suffix(".json").read_text())
     target = home / "shoal" / "jobs" / node_id
@@ -154,6 +163,7 @@ def install(release, agent, home):
         copy = target / file.relative_to(folder)
         copy.parent.mkdir(0o700, parents=True, exist_ok=True)
         data = file.read_bytes().replace(origin["home"].encode(), bytes(home))
+        data = data.replace(_port_field(_PORT), _port_field(port))
         copy.write_bytes(data.replace(origin["node_id"].encode(), node_id.encode()))
     with contextlib.closing(sqlite3.connect(target / "jobs.sqlite")) as store, store:
         # A queue removes the jobs that ended a month ago.

@@ -11,16 +11,25 @@ from releases import RELEASES, TODAY, since
 from shoal.agent.jobs.detached.old_logs import remove_old_logs
 from shoal.agent.jobs.detached.runner_messages import RemoveOldLogs
 
+from tests.system.conftest import free_port  # noqa: F401
+
 
 def ready(agent, name):
     return [row["handle"] for row in agent.call("workers", {"name": name})["workers"] if row["state"] == "ready"]
 
 
 @pytest.mark.parametrize("release", since(0, 3))
-def test_jobs_stored_by_an_older_release_run_to_completion_after_an_upgrade(agents, directory, eventually, release):
+def test_jobs_stored_by_an_older_release_run_to_completion_after_an_upgrade(
+    agents,
+    directory,
+    eventually,
+    free_port,  # noqa: F811
+    release,
+):
     agent = scene.make(agents, directory, "worker", TODAY, scene.GPU_BOX).start().ready()
+    port = free_port()
     with stored_jobs.new_home() as home:
-        stored_jobs.install(release, agent, home)
+        stored_jobs.install(release, agent, home, port)
 
         def ended():
             tasks = {name: task for name, task in stored_jobs.tasks(TODAY, agent, home).items() if task["job"] <= 8}
@@ -58,8 +67,8 @@ def test_jobs_stored_by_an_older_release_run_to_completion_after_an_upgrade(agen
             eventually(lambda: len(ready(agent, "web")) == 2, "workers")
             stored_jobs.shoal(TODAY, agent, home, "cancel", "9", "10")
             if scene.has_proxy(release):
-                assert eventually(lambda: ready(agent, "fixed"), "the worker") == [f"127.0.0.1:{stored_jobs.PORT}"]
-                with socket.create_connection(("127.0.0.1", stored_jobs.PORT)) as caller:
+                assert eventually(lambda: ready(agent, "fixed"), "the worker") == [f"127.0.0.1:{port}"]
+                with socket.create_connection(("127.0.0.1", port)) as caller:
                     caller.sendall(b"GET /")  # without its drain time, the worker would wait two minutes for the rest
                     stored_jobs.shoal(TODAY, agent, home, "cancel", "11")
                     eventually(lambda: not agent.call("claims")["claims"], "the end of the drain")
