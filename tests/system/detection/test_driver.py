@@ -5,6 +5,7 @@ import pwd
 import subprocess
 import sys
 import urllib.request
+import uuid
 
 import pages
 import pytest
@@ -80,9 +81,14 @@ def test_gpu_is_marked_faulty_even_if_only_one_nvml_call_reports_an_error(machin
     eventually(lambda: rows(agent)[0]["fault"] == "needs a reboot", "the other error")
 
 
+def unshared_gpu(**more):
+    """Returns a GPU that no parallel test's agent has, so that the doctor finds no other cluster that offers it."""
+    return gpu(f"GPU-{uuid.uuid4()}", **more)
+
+
 def test_faulty_gpu_reserved_in_the_config_is_shown_as_reserved_without_a_warning(machine):
     divided = gpu(1, remap_failed=1, mig=[gpu("MIG-a", 40192), gpu("MIG-b", 40192)])
-    agent, _ = machine(gpu(0, remap_failed=1), divided, gpu(2), reserve={"gpus": [0, uuid_of(1)]})
+    agent, _ = machine(gpu(0, remap_failed=1), divided, unshared_gpu(), reserve={"gpus": [0, uuid_of(1)]})
     assert [row["state"] for row in rows(agent)] == ["reserved", "reserved", "free", "reserved"]
     assert [each["level"] for each in agent.call("doctor")["findings"] if each["check"] == "gpus"] == ["ok"]
 
@@ -289,7 +295,7 @@ def test_doctor_suggests_reloading_nvidia_uvm_for_cuda_error_999_after_a_suspend
     slept = ("unshare", "--time", "--boottime", "600")
     if subprocess.run([*slept, "true"], check=False).returncode:
         pytest.skip("this kernel has no time namespaces")
-    driver = FakeDriver(directory / "driver", gpu(0, context_error=999))
+    driver = FakeDriver(directory / "driver", unshared_gpu(context_error=999))
     agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
     agent.within = slept
     agent.start(**driver.environment).ready()

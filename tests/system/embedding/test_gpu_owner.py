@@ -174,6 +174,18 @@ def test_gpu_shared_by_two_system_agents_or_two_clusters_only_causes_warnings(ma
     assert "another cluster" in about_gpus(box.call("doctor"))
 
 
+def test_doctor_warns_of_a_gpu_that_the_system_agents_of_two_clusters_offer(machine, agents, eventually):
+    box = machine.service()
+    assert machine.uuid not in about_gpus(box.call("doctor"))
+    other = agents("other", detect={"enabled": True}).start(**machine.driver.environment).ready()
+    warning = f"an agent of another cluster on this machine may also grant {machine.uuid}"
+    eventually(lambda: [about_gpus(agent.call("doctor")) for agent in (box, other)] == [warning] * 2, "both warnings")
+    other.stop()
+    machine.service("twin")
+    eventually(lambda: machine.offering() == ["box", "twin"])
+    eventually(lambda: "another cluster" not in about_gpus(box.call("doctor")), "no stranger on the machine")
+
+
 def test_unhealthy_worker_of_an_embedded_agent_loses_its_gpu_claim_at_the_system_agent(machine):
     machine.service()
     app = machine.program("app")
