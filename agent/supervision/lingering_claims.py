@@ -86,13 +86,13 @@ class LingeringClaimTracker:
             # This supervisor has just started or reconnected, and may have missed a stop. So ask all nodes for workers
             # that are stopping, or whose agent is away.
             away_seconds = self._fetch_claims_without_agent(user)
-            known.update(self._fetch_stopping_claims(user), away_seconds.keys(), map(_claim_of, view.workers))
+            known.update(self._fetch_stopping_claims(user), away_seconds.keys(), map(WorkerClaim.of, view.workers))
             self.needs_full_scan = False
 
         # If this node is cut off from the cluster, the workers on other nodes count as vanished too.
         self._isolated_node_id = view.isolated_node_id
         reachable = [worker for worker in view.workers if not self._is_cut_off(worker.node_id)]
-        self._listed_claims = set(map(_claim_of, reachable))
+        self._listed_claims = set(map(WorkerClaim.of, reachable))
         already_awaited = self._awaited_claims.copy()  # The polling threads remove the claims that have ended.
         known.update(self._listed_claims, already_awaited.keys())
 
@@ -157,7 +157,7 @@ class LingeringClaimTracker:
                 node = self._client.call("show", {"node": member["node_id"]})["node"]
                 for worker in map(Worker.of, node.get("unlisted_workers", ())):
                     if (worker.name, worker.user) == (self._name, user) and worker.claim_id:
-                        away_seconds[_claim_of(worker)] = seconds
+                        away_seconds[WorkerClaim.of(worker)] = seconds
         return away_seconds
 
     def _fetch_survival_time(self, claim: WorkerClaim) -> None:
@@ -230,10 +230,6 @@ class LingeringClaimTracker:
                 raise
             return address
         return node.addr if node.state in ("dead", "left") or self._is_cut_off(node_id) else None
-
-
-def _claim_of(worker: Worker) -> WorkerClaim:
-    return WorkerClaim(worker.claim_id or "", worker.node_id, worker.node)
 
 
 def _replacement_delayed_warning(node: str, seconds: float) -> SupervisorEvent:

@@ -105,6 +105,7 @@ from .values import (
     ServiceView,
     StartFailure,
     StopCause,
+    WorkerClaim,
 )
 from .worker_sets import ObservedWorker, WorkerSets, distribution_of
 from .worker_tracker import WorkerTracker
@@ -599,16 +600,17 @@ class Reconciler:
         rollout = self._rollout
         # If no node is free for an update's next worker, the update may stop an outdated worker to free its node. It
         # must not while another worker is still stopping or launching.
-        in_place_candidates: set[str] = set()
+        claims: set[WorkerClaim] = set()
         if rollout.wants_surge and not _is_worker_stopping(view, sets) and not self._starter.placed_starts:
-            in_place_candidates = {observed.worker.node_id for observed in sets.outdated}
+            claims = {WorkerClaim.of(observed.worker) for observed in sets.outdated}
 
         return CapacitySearch(
             # Ask for enough nodes that some have no worker, no launch in progress and no recent failure.
             limit=2 * self.role.count + len(self._failures),
             excluded_nodes=tuple(sorted({*self._failures.nodes_in_backoff(now), *port_in_use_on})),
             only_node=view.isolated_node_id,
-            in_place_candidates=tuple(sorted(in_place_candidates)),
+            in_place_candidates=tuple(sorted({claim.node_id for claim in claims})),
+            outdated_claims=tuple(sorted(claims)),
             needs_speed_estimate=rollout.needs_speed_estimate and not self._on_demand.is_on_demand,
             needs_fast_gpu=rollout.gpu_affinity.is_required,
             is_for_update=rollout.is_in_progress,

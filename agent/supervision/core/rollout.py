@@ -8,7 +8,7 @@ means that it has been ready for 10 s. There are two kinds of step:
 
     surge      Start one worker above the count. Once it is stable, an outdated worker is stopped as surplus.
     in place   No node is free for a surge, so an outdated worker is stopped first. That starts the `_VacancyTimer`.
-               The agent must first have confirmed that the new worker would fit on that node once it is free.
+               The agent must first have confirmed that the new worker would fit once that worker has stopped.
 
 So an update takes at most one serving worker away. Four things change independently, and each has its own state:
 

@@ -20,7 +20,7 @@ from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.command import WorkerCommand
 from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.node_order import WorkerDistribution, nodes_for_new_workers
-from shoal.agent.supervision.core.values import CPU_SPEED, GOSSIP_SETTLE_SECONDS, GPU_SPEED, CapacitySearch
+from shoal.agent.supervision.core.values import CPU_SPEED, GOSSIP_SETTLE_SECONDS, GPU_SPEED, CapacitySearch, WorkerClaim
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.access.timed_calls import CallOutcome
 from shoal.capabilities.survey import PROBES, merge_outcomes
@@ -559,3 +559,35 @@ async def test_capacity_search_reports_cpu_speed_when_the_only_gpu_node_is_exclu
                 search = CapacitySearch(excluded_nodes=avoid, needs_speed_estimate=True)
                 free = await trio.to_thread.run_sync(CapacityFinder(client, request).find_free_nodes, search)
                 assert (free.speed, free.cpu_only_nodes) == (speed, cpu_only)
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "other", "fitting", "larger"),
+    [
+        ("server", {"cpus": 8}, {"cpus": 6}, {"cpus": 10}, {"cpus": 11}),
+        ("server", {"memory": "100GiB"}, {"memory": "100GiB"}, {"memory": "120GiB"}, {"memory": "180GiB"}),
+        ("pair", {"gpus": 1}, {"gpus": 1}, {"gpus": 1}, {"gpus": 2}),
+        ("rtx3090", {"gpu_memory": "10GiB"}, {"gpu_memory": "10GiB"}, {"gpu_memory": "13GiB"}, {"gpus": 1}),
+        # The larger model would fit with the CPUs, but its worker would wait for the second GPU.
+        ("pair", {"gpus": 1}, {"gpus": 1}, SMALL, LARGE),
+    ],
+)
+async def test_update_stops_a_worker_only_if_the_new_one_fits_beside_other_work(
+    open_cluster, kind, old, other, fitting, larger
+):
+    async with open_cluster("pi", kind) as cluster:
+        (claim,), others = [await cluster.reserve(each, requirement=f"kind={kind}") for each in (old, other)]
+        await cluster.settle()
+        held = WorkerClaim(claim["claim_id"], claim["node_id"], kind)
+        search = CapacitySearch(in_place_candidates=(held.node_id,), outdated_claims=(held,))
+
+        async def is_stopped_for(request):
+            finder = CapacityFinder(cluster.agent, request | {"requirement": f"kind={kind}"})
+            free = await trio.to_thread.run_sync(finder.find_free_nodes, search)
+            assert free.has_busy_node, free
+            assert bool(free.too_small_claims) != bool(free.in_place_nodes)
+            return bool(free.in_place_nodes)
+
+        assert [await is_stopped_for(fitting), await is_stopped_for(larger)] == [True, False]
+        await cluster.release(others)
+        assert await is_stopped_for(larger)

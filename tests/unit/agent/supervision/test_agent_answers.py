@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
-from shoal.agent.errors import BadRequirement, Unreachable
+from shoal.agent.errors import BadArgument, BadRequirement, Unreachable
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.node_order import WorkerDistribution, best_node_for_worker
-from shoal.agent.supervision.core.values import CapacitySearch, NodeTopology, ServiceSpec
+from shoal.agent.supervision.core.values import CapacitySearch, NodeTopology, ServiceSpec, WorkerClaim
 from shoal.agent.supervision.observer import ServiceObserver
 from shoal.agent.supervision.reachability import probe_worker_port, worker_port_on_node
 from shoal.agent.supervision.worker_calls import next_revision
@@ -214,6 +214,11 @@ def test_capacity_search_sends_the_workers_resources_and_the_excluded_nodes(clus
     )
 
 
+def search_in_place_of(workers):
+    claims = tuple(map(WorkerClaim.of, workers))
+    return CapacitySearch(in_place_candidates=tuple(claim.node_id for claim in claims), outdated_claims=claims)
+
+
 def test_node_qualifies_for_in_place_replacement_only_if_the_new_worker_would_fit(cluster):
     def explain(asked, explain=cluster._explain):
         if "id-b" in asked["task"]["requirement"]:
@@ -221,12 +226,25 @@ def test_node_qualifies_for_in_place_replacement_only_if_the_new_worker_would_fi
         return explain(asked)
 
     cluster.add_node("c", slots=0)
-    for node in "aabb":
+    for node in "aabbc":
         cluster.add_worker(node)
-    cluster._explain, search = explain, CapacitySearch(in_place_candidates=("id-a", "id-b", "id-c"))
+    cluster._explain, search = explain, search_in_place_of(cluster.rows)
     assert CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes == ["id-a"]
-    cluster.rows.pop()
+    cluster.remove(cluster.rows[2].instance)
     assert not CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes
+
+
+def test_update_replaces_in_place_with_an_agent_that_cannot_count_a_claim_as_released(cluster):
+    def explain(asked, explain=cluster._explain):
+        if "released" in asked:
+            raise BadArgument("argument released: there is no such argument", path="released")
+        return explain(asked)
+
+    cluster.nodes["b"].slots = 0
+    for node in "aab":
+        cluster.add_worker(node)
+    cluster._explain = explain
+    assert CapacityFinder(cluster, {}).find_free_nodes(search_in_place_of(cluster.rows)).in_place_nodes == ["id-a"]
 
 
 def test_slow_unsuccessful_capacity_search_is_repeated_sooner_if_the_cluster_changed(cluster, clock):

@@ -5,6 +5,7 @@ from shoal.agent.supervision.core.events import ActionOutbox
 from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.node_order import WorkerDistribution
 from shoal.agent.supervision.core.plan_values import (
+    LogIfChanged,
     PendingStarts,
     QueueStart,
     ReplaceInPlace,
@@ -63,3 +64,17 @@ def test_planner_returns_the_same_actions_each_time_for_one_search_result(planne
     assert planner(given) == actions
     assert given.planned_distribution.crowding_key("b") == (0, 0, 0)
     assert OLD.stop_sent_at is None
+
+
+def test_update_stops_the_worker_that_makes_room_and_not_its_neighbour():
+    pair = [OLD, ObservedWorker(worker("a2"), Revision(0, "old"), state_since=0.0, is_serving=True)]
+    for small, large in (pair, pair[::-1]):
+        free = FreeNodes({}, in_place_nodes=["a"], too_small_claims={small.worker.claim_id})
+        assert plan_starts(outcome(free, count=2, outdated=pair)) == [ReplaceInPlace(large, StopCause.FREES_CAPACITY)]
+
+
+def test_update_publishes_why_it_waits_if_no_stop_would_make_room():
+    free = FreeNodes({}, "a is busy", too_small_claims={OLD.worker.claim_id})
+    (action,) = plan_starts(outcome(free, outdated=[OLD]))
+    assert isinstance(action, LogIfChanged)
+    assert action.event.failure == "the update is waiting for more capacity than an old worker would free: a is busy"
