@@ -21,7 +21,7 @@ from ..values.values import CapValue, Kind
 from .failing import FailingTerm
 from .faults import BOUND_SIGNS, LIST_SIGNS
 from .form_terms import ADDRESS, PRODUCT_KEYS, FormTerm, Unquoted, is_part_of_product_name, lacks_port
-from .format import format_term, format_value, needs_size_unit
+from .format import format_term, format_value, lookup_label_or_device_field, needs_size_unit
 from .requirement import all_terms
 from .terms import (
     Constraint,
@@ -56,6 +56,9 @@ _KEY_FORMS = ("{}_mb", "{}_count", "gpu_{}", "cpu_feature_{}", "disk_{}_count")
 _TYPO_SIMILARITY = 0.9
 # Maps the names of 32-bit architectures that also name a family to the family's 64-bit architecture.
 _FAMILIES = {"arm": "arm64", "x86": "amd64"}
+# The Ints that stand for versions which never existed, such as 0.13 or 1.24. The parser makes 99 and 199 of `<1` and
+# `<2`, and a lower bound of 1 asks for any version.
+_IMPOSSIBLE_VERSION_INTS = frozenset((*range(2, 99), *range(110, 199)))
 
 
 def undecided_error(failing: FailingTerm, node_name: str) -> UnclearRequirement:
@@ -143,11 +146,13 @@ def impossible_term_errors(
     """Yields an error for each term that cannot be meant as written. `models_of` takes a kind of device."""
     listing: Constraint | None = None  # the last term that names values, such as `zone=eu`
     for term in all_terms(constraints):
-        if term.key in LABELS and isinstance(term, (MinInt, MaxInt)):  # the most common term, and never impossible
+        yield from _version_int_errors(term, in_device=False)
+        if term.key in LABELS and isinstance(term, (MinInt, MaxInt)):  # the most common term, and otherwise sound
             continue
         key, has_exact_values = term.key, bool(exact_values(term))
         if isinstance(term, Devices):
             for inside in all_terms(term.where):
+                yield from _version_int_errors(inside, in_device=True)
                 if inside.key == "model":
                     yield from _exact_value_errors(inside, lambda _, kind=key: models_of(kind), in_device=True)
         elif (key in VITALS or key in ENGINES) and not values_of(key):
@@ -181,6 +186,20 @@ def impossible_term_errors(
             yield from _exact_value_errors(term, values_of, in_device=False)
         if has_exact_values or (isinstance(term, FormTerm) and term.sign not in BOUND_SIGNS):
             listing = term
+
+
+def _version_int_errors(term: Constraint, *, in_device: bool) -> Iterator[UnclearRequirement]:
+    """Yields an error for a version that a program gave as a plain Int: `min_int("cuda", 13)` holds for CUDA 12.4."""
+    key, inside = term.key, unwrap_negation(term)
+    label = lookup_label_or_device_field(key, in_device=in_device)
+    if label is None or label.form is not Form.HUNDREDS:
+        return
+    for number in (inside.bound,) if isinstance(inside, (MinInt, MaxInt)) else exact_values(inside):
+        if type(number) is int and number in _IMPOSSIBLE_VERSION_INTS:
+            yield UnclearRequirement(
+                f"the Int {number} means version {label.form.format_value(number)} of {key}",
+                "give 100 * major + minor, such as 1204 for 12.4 or 809 for 8.9",
+            )
 
 
 def _platform_error(term: Constraint, others: Sequence[Constraint], values_of: ValuesOf) -> UnclearRequirement | None:

@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.capabilities import DeviceGroup, NodeCapabilities, RequirementError, parse_requirement
+from shoal.capabilities import DeviceGroup, NodeCapabilities, PlacementRequirement, RequirementError, parse_requirement
 from shoal.capabilities.language.selector import parse_selector
 from shoal.placement import (
     AntiAffinity,
@@ -90,6 +90,27 @@ def test_cached_answer_is_refused_once_a_label_makes_it_undecided():
 def test_refusal_shows_a_spelling_that_selects_the_meant_nodes(text, spelling, names):
     assert spelling in refusal(found, [T4, L4], text)
     assert found([T4, L4], spelling) == names
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda it, version: it.min_int("cuda", version),
+        lambda it, version: it.not_equals("cuda", version - 1).min_int("cuda", 1300),
+        lambda it, version: it.one_of("gpu_compute_capability", [version]),
+        lambda it, version: it.none_of(it.max_int("cuda", version - 1)),
+        lambda it, version: it.devices("gpu", where=it.min_int("compute", version)),
+    ],
+)
+def test_built_version_is_refused_unless_it_is_an_int_as_labels_store_it(build):
+    nodes = [
+        node(name, [DeviceGroup(kind="gpu", compute=version)], cuda=version, gpu_compute_capability=version)
+        for name, version in (("a", 1204), ("b", 1300))
+    ]
+    for version in (13, 130):
+        assert "1204 for 12.4" in refusal(found, nodes, build(PlacementRequirement(), version))
+    assert found(nodes, build(PlacementRequirement(), 1300)) == "b"
+    assert (found(nodes, "cuda<1"), found(nodes, "cuda<2"), found(nodes, "cuda>0")) == ("", "", "ab")
 
 
 def test_measurement_and_kubernetes_product_are_refused_unless_a_node_has_that_label():
