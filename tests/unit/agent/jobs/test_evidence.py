@@ -5,11 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent import Job
+from shoal.agent.errors import NoMatch
 from shoal.agent.jobs.claiming.agent_client import NodeAbsence
 from shoal.agent.jobs.detached.runner_messages import (
     CopyStatus,
     EndKeeper,
     ForgetCopy,
+    PrepareCopy,
     StartKeeper,
     WatchCopyStatus,
     WatchJobsOfOldNodeId,
@@ -26,6 +28,7 @@ from shoal.agent.jobs.model.spec import JobTerms
 from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, TaskAttempt
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.reports import JobReports
+from shoal.agent.jobs.queue.task_logs import check_attempt_has_logs
 
 DAY = 86400
 SILENT, CUT_OFF = NodeAbsence(name="a", hears_others=True), NodeAbsence(name="a")
@@ -212,6 +215,32 @@ def test_cancel_is_kept_off_a_stalled_connection_and_kills_only_after_a_retry(qu
     if is_retried:
         queue.store.retry_tasks(job)
     assert come_back(queue) == [EndKeeper(key=old, is_superseded=is_retried)]
+
+
+@pytest.mark.parametrize("was_start_reported", [False, True])
+def test_attempt_that_is_cancelled_on_a_silent_node_counts_so_its_retry_keeps_the_log(queue, was_start_reported):
+    job = JobId(job=queue.submit(log=b"out", truncates_log=True))
+    old = queue.prepare()
+    assert queue.links.last(PrepareCopy).truncates_log
+    queue.hear(old, ready=CopyReady())
+    if was_start_reported:
+        queue.hear(old, started=CopyStarted(at=queue.now))
+    queue.restart()
+    miss(queue, SILENT)
+    queue.dispatcher.cancel(job)
+    come_back(queue)
+    queue.end(old, 0)
+    assert queue.tasks("state", "node", "attempt") == [("cancelled", "a", 1)]
+    if not was_start_reported:
+        report = JobReports(queue.store, queue.dispatcher, queue.now).job_summary(job)["shown"]
+        with pytest.raises(NoMatch, match="no record of attempt 1 of 1; look in its log on the node"):
+            check_attempt_has_logs([report], 1)
+
+    queue.store.retry_tasks(job)
+    queue.dispatcher.reconcile_requests()
+    queue.start("b")
+    assert not queue.links.last(PrepareCopy).truncates_log
+    assert queue.tasks("state", "node", "attempt") == [("running", "b", 2)]
 
 
 def test_multi_node_attempt_whose_other_copy_was_stopped_is_not_reinstated(queue):
