@@ -31,11 +31,19 @@ from .conditions import negated_hardware_condition
 from .engine_commands import ENGINE_OF_PROGRAM, parse_engine_settings
 from .infer_task import infer_requirements
 from .model_parser import parse_model, with_stated_quantisation, with_stated_tuning_and_engine
-from .needs_parser import GPU_NAME, MAX_PARSED_CHARACTERS, ParsedNeeds, parse_if_requirement, parse_needs
+from .needs_parser import (
+    GPU_NAME,
+    MAX_PARSED_CHARACTERS,
+    ParsedNeeds,
+    is_command_line,
+    parse_if_requirement,
+    parse_needs,
+)
 from .negation import split_negations
 from .normalising import to_history_name
 from .numerals import numerals_to_digits
 from .task import Reading, Task, UnappliedCondition, copy_task, to_plain_task
+from .written_terms import split_terms
 
 _MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_SERVER_CLASS)
 # Maximum number of cached tasks. Programs repeat a few tasks, and parsing a task costs about as much as placing it.
@@ -49,12 +57,13 @@ _NO_FLASH = frozenset(f"{no} flash{gap}attention" for no in ("no", "without") fo
 class _SplitDescription(NamedTuple):
     """A task's description, split into its negated clauses, its inference engine command and the remaining text.
 
-    `text` has neither the negated clauses nor the command's flags.
+    `text` has neither the negated clauses nor the command's flags. `terms` are in the requirement language.
     """
 
     text: str
     negated: tuple[str, ...] = ()
     command: EngineCommand | None = None
+    terms: tuple[str, ...] = ()
 
 
 def with_description_parsed(task: Task, *, infer: bool) -> Task:
@@ -172,11 +181,12 @@ def _split_description(description: str, command_words: tuple[str, ...]) -> _Spl
     command = find_engine_command(text)
     if command is not None:
         text = " ".join((*command.before, *command.beginning, command.model.rpartition(" ")[2], *command.rest))
+    text, terms = split_terms(text, is_command=is_command_line(text))
     text, negated = split_negations(text)
     # Ignore a negated command, as in `do not use vllm serve`. `split_negations` has removed it from the text.
     if command and command.beginning[0] not in text:
         command = None
-    return _SplitDescription(text, negated, parse_engine_command(command_words) or command)
+    return _SplitDescription(text, negated, parse_engine_command(command_words) or command, terms)
 
 
 def _build_parse_result(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
@@ -235,7 +245,7 @@ def _build_parse_result(given_task: Task, guessed: Task, stated: ParsedNeeds, pa
         unread=stated.unread,
         unsized_models=stated.unsized_models,
         conditions=(*stated.conditions, *filter(None, ruled_out)),
-        terms=stated.terms,
+        terms=tuple(term for term in parts.terms if term not in stated.applied_terms),
         rest=stated.rest,
         is_empty=stated.is_empty and guessed.workload_class == tasks.UNKNOWN_CLASS and not has_other_needs,
     )

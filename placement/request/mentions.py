@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 from ...capabilities.language.parser import parse_requirement
 from ...capabilities.values.comparison import holds_versions
 from ...capabilities.values.errors import CapabilityError
-from ...capabilities.values.labels import lookup_label, tool_label
+from ...capabilities.values.labels import LABELS, lookup_label, tool_label
 from ...capabilities.values.quoting import quote
 from ...capabilities.values.values import CapValue
 from .conditions import MACHINE, PHRASE_END, term_condition
@@ -48,14 +48,6 @@ _VERSION = (
 )
 # Captures the word for the bound, the currency and the number of an hourly price: `under $1 an hour`, `at most €0.5/h`.
 _HOURLY_PRICE = r"\b(under|below|(?:less|cheaper) than|at most|up to) ([$€])([0-9.]+)(?: an | per | ?/ ?)h(?:our|r)?\b"
-# Matches a term of the requirement language: `!docker`, `has(git)`, `rack=a`.
-_TERM = (
-    r"![a-z][\w./-]*|(?:has|lacks|runtime|model)\([^)]*\)|gpu\[[^\]]*\]|[a-z][\w./-]*(?: ?[<>!]?= ?|[<>])[^\s,]*[\w*%]"
-)
-# Matches a term with spaces in it, or a label that is no English word: `rack in (a, b)`, `slots 4..8`, `tool_git`.
-_LOOSE_TERM = r"[a-z][\w./-]* (?:(?:not)?in ?\([^)]*\)|[0-9]\w*\.\.\w+|[<>] [0-9]\w*)|(?:gpu|tool)_\w+"
-# Matches the start of a command line, which is a path or a program that takes settings: `./run`, `make cc=gcc`.
-_PROGRAM = r"[.~]*/|(?:python[0-9.]*|make|dd|env) "
 # Labels whose values name a place, so that the value alone is a condition: `in eu-west`.
 _PLACE_LABELS = ("zone", "region", "site")
 
@@ -72,27 +64,22 @@ class ClusterWords(Protocol):
         ...
 
 
-def find_requirement_terms(text: str, *, is_command: bool) -> tuple[str, ...]:
-    """Returns the parts of a description that look like terms of a requirement, such as `rack=a`.
-
-    In a command line, a part counts only after a word such as `on`, because arguments like `cc=gcc` look the same.
-    """
-    start = r"(?<![^\s,(])"
-    if is_command or re.match(_PROGRAM, text):
-        start = r"(?<!\S)(?:on|in|at|where|needs?|requires?) "
-    return tuple(re.findall(rf"{start}({_TERM}|{_LOOSE_TERM})", text))
-
-
 def mentioned_conditions(reading: Reading, cluster: ClusterWords) -> Iterator[UnappliedCondition]:
     """Yields the conditions in a description that name a label or a node of the cluster."""
-    for term in reading.terms:
-        if _is_about_nodes(term, cluster):
-            yield term_condition(term, term)
-    for words, key, value in _mentions(reading.rest, _PLACE, cluster):
+    terms = [term for term in reading.terms if _is_about_nodes(term, cluster)]
+    yield from (term_condition(term, term) for term in terms)
+
+    def outside_terms(text: str, single_word: str) -> Iterator[tuple[str, str, CapValue | None]]:
+        """Leaves out the first words of a term, such as `rack in` or `slots 4`, which look like a label and a value."""
+        for words, key, value in _mentions(text, single_word, cluster):
+            if not any(f"{key} {value}" in term.lower() for term in terms):
+                yield words, key, value
+
+    for words, key, value in outside_terms(reading.rest, _PLACE):
         yield term_condition(words, key if value is None else f"{key}={_spelled(value)}")
     yield from _versions_and_prices(reading.rest, cluster)
     for clause in reading.negated:
-        for _, key, value in _mentions(numerals_to_digits(clause), _RULED_OUT, cluster):
+        for _, key, value in outside_terms(numerals_to_digits(clause), _RULED_OUT):
             condition = term_condition(clause, f"!{key}" if value is None else f"{key}!={_spelled(value)}")
             yield condition._replace(keyword="avoid", value=str(value)) if key == "node.name" else condition
 
@@ -122,10 +109,12 @@ def _is_about_nodes(term: str, cluster: ClusterWords) -> bool:
     try:
         requirement = parse_requirement(term)
     except CapabilityError:
-        key = re.match(r"[\w./-]*", term)
-        return key is not None and bool(cluster.label_values(key[0]))
-    has_own_syntax = re.match(r"(?:has|lacks)\(|gpu\[", term) is not None
-    return has_own_syntax or bool(requirement.node_keys) or any(map(cluster.label_values, requirement.label_keys))
+        # An invalid term counts if it has a GPU's brackets, or if an operator follows a label: `rack=>a`.
+        keys = re.findall(r"(?<![^\s!(|])[\w./-]+(?= ?[<>=!]| (?:not ?)?in\b| v?[0-9])", term)
+        return re.search(r"\bgpu\[", term) is not None or any(map(cluster.label_values, keys))
+    has_own_syntax = re.search(r"\b(?:has|lacks)\(|\w\[", term) is not None
+    has_label = any(key in LABELS or cluster.label_values(key) for key in requirement.label_keys)
+    return has_own_syntax or has_label or bool(requirement.node_keys)
 
 
 class _WordPair(NamedTuple):

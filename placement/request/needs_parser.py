@@ -18,7 +18,6 @@ from ...capabilities.values.labels import LABELS, lookup_label, tool_label
 from ..models.model import Model
 from ..resources.demand import MILLI_PER_UNIT, Demand
 from .conditions import GAP, NON_HARDWARE_NOUN, cut_misleading_amounts, find_resource_flags, find_unapplied_conditions
-from .mentions import find_requirement_terms
 from .model_parser import (
     find_possible_model_name,
     find_unread_model_settings,
@@ -165,11 +164,13 @@ class ParsedNeeds:
 
     `possible_model` is a word that may be a model's name, such as `mistral` in `serve mistral`. It is used only if an
     inference engine in the cluster has that model. `wants_gpu` is None if the description does not say.
+    `applied_terms` are the terms of `requirement` as text.
 
     The fields from `prose` on are as in `Reading`.
     """
 
     requirement: PlacementRequirement | None = None
+    applied_terms: tuple[str, ...] = ()
     model: Model | None = None
     possible_model: str = ""
     context: int = 0
@@ -183,13 +184,16 @@ class ParsedNeeds:
     unread: tuple[str, ...] = ()
     unsized_models: tuple[str, ...] = ()
     conditions: tuple[UnappliedCondition, ...] = ()
-    terms: tuple[str, ...] = ()
     rest: str = ""
 
     @property
     def is_empty(self) -> bool:
         needs = (self.requirement, self.model, self.context, self.demand, self.tools, self.backends, self.conditions)
         return not (any(needs) or self.is_cpu_work) and self.wants_gpu is None
+
+
+def is_command_line(text: str) -> bool:
+    return _COMMAND_LINE.search(text) is not None
 
 
 def parse_needs(text: str) -> ParsedNeeds:
@@ -199,9 +203,9 @@ def parse_needs(text: str) -> ParsedNeeds:
         CapabilityError: the description contains an invalid term of a requirement.
     """
     # 1. Cut explicit conditions on nodes (`os=linux`) out of the text, and then amounts that are no request.
-    is_command = _COMMAND_LINE.search(text) is not None
+    is_command = is_command_line(text)
     matches = () if is_command else _TERM.finditer(text)
-    terms = [match[0] for match in matches if match[1] is None or lookup_label(match[1]) is not None]
+    terms = [match[0].rstrip(".;") for match in matches if match[1] is None or lookup_label(match[1]) is not None]
     for term in terms:
         text = text.replace(term, "")
     lower = text.lower()
@@ -235,6 +239,7 @@ def parse_needs(text: str) -> ParsedNeeds:
     prose = _COMMAND_LINE.split(cleaned, maxsplit=1)[0]
     return ParsedNeeds(
         requirement=parse_requirement(", ".join(dict.fromkeys(terms))) if terms else None,
+        applied_terms=tuple(terms),
         model=model,
         possible_model=find_possible_model_name(text),
         context=context,
@@ -248,7 +253,6 @@ def parse_needs(text: str) -> ParsedNeeds:
         unread=() if model is None else find_unread_model_settings(lower.replace(context_phrase or GAP, GAP)),
         unsized_models=find_unsized_model_names(text) if model is None else (),
         conditions=(*misleading_amounts, *unapplied, *find_resource_flags(lower), *model_conditions(text)),
-        terms=find_requirement_terms(text, is_command=is_command),
         rest=_without_parsed_phrases(text_with_conditions),
     )
 

@@ -104,6 +104,12 @@ def decide(request):
         ("train on a GPU where price<=2", "--require 'price<=2'"),
         ("compile with build.sh on rack=b", "--require rack=b"),
         ("compile it on has(hipaa)", "--require 'has(hipaa)'"),
+        ("compile, but not on arch=arm64", "--require 'not arch=arm64'"),
+        ("compile, don't run it on nodes with rack=a", "--require 'not rack=a'"),
+        ("./build except on rack in (a, c)", "--require 'not rack in (a, c)'"),
+        ("./build on length>3, rack=b", "--require rack=b"),
+        ("can it compile on rack=b?", "--require rack=b"),
+        ("compile on `rack=b`", "--require rack=b"),
         ("compile on a spot node", "--require spot"),
         ("compile, no spot nodes", "--require '!spot'"),
         ("compile on big-box", "--require node.name=Big-Box"),
@@ -126,6 +132,56 @@ def test_a_condition_that_is_not_applied_is_refused_with_a_flag_that_lifts_the_r
         decide(words)
     name, value = shlex.split(flag)
     assert not decide(words, **{name[2:].replace("-", "_"): value}).warnings
+
+
+@pytest.mark.parametrize(
+    "sentence", ["compile it on {}", "compile with build.sh on {}.", "compile without docker on {}"]
+)
+@pytest.mark.parametrize(
+    "term",
+    [
+        "rack not in (a, c)",
+        "rack NOT IN(a)",
+        "rack notin (a)",
+        "rack in (b, c)",
+        "arch not in (amd64)",
+        "rack != a",
+        "rack == b",
+        'rack="b"',
+        "site=EU-*",
+        "rack=?",
+        "gpu_vram_mb 16GB..24GB",
+        'site=glob("EU *")',
+        "price > 0.5",
+        "price>=number(0.5)",
+        "price 0.5..1.5",
+        "price 1 .. 2",
+        "price number(1)..number(2)",
+        "kernel v6.2..v7",
+        "!spot",
+        "!has(spot)",
+        "not has(spot)",
+        "lacks(spot)",
+        "has (site)",
+        "not rack=a",
+        "not arch=amd64",
+        "not (arch=amd64)",
+        "!(rack=a, arch=amd64)",
+        "not tool_git",
+        "rack=b or rack=c",
+        "arch=arm64 | arch=riscv64",
+        "has(site) | hipaa",
+        "node.name not in (a)",
+        "npu[vendor=intel]*2",
+        "runtime(ray, role=worker)",
+        "not runtime(ray)",
+    ],
+)
+def test_each_form_of_term_in_a_sentence_is_refused_with_the_requirement_that_works(decide, sentence, term):
+    words = sentence.format(term)
+    with pytest.raises(PlacementError, match=re.escape(f"say it with --require {shlex.quote(term)};")):
+        decide(words)
+    assert decide(words, require=term).ok == decide("compile", require=term).ok
 
 
 @pytest.mark.parametrize("words", ["needs 500GB of free disk", "500GB of free space", "a node with 500 GB of scratch"])
@@ -155,6 +211,17 @@ def test_the_total_size_of_a_disk_does_not_stand_for_free_space(decide, words):
         "filter reads with length>=150",
         "python train.py price=3",
         "render frames 1..100",
+        "count the tool_calls",
+        "delete the rows with id not in (1, 2, 3)",
+        "skip reads that are not length>=150 or quality>30",
+        "docker is not (really) needed",
+        "train the model (resnet), which has (some) bugs",
+        "plot df[price>3] and a string[]",
+        "compile on os_name=x and cpu_count>=2.",
+        "print the price > out.txt",
+        "make rack=c || echo failed",
+        "find . -not -name rack=a",
+        'report -c "select 1 from t where rack not in (1, 2)"',
         "cargo build --release",
         "fix the test that does not pass",
         "build the docs, no GPU needed",
@@ -187,6 +254,7 @@ def test_prose_is_placed_without_a_warning(decide, words):
         "train with >= 5 GPUs",
         "compile with 200 threads",
         "gpu with >= 90GB",
+        "gpu with >= 90GB or ram >= 900GB",
         "uses up to 900GB of RAM",
         "uses at most 900GB of RAM",
         "train on a T4",
