@@ -11,12 +11,9 @@ from ..values.amounts import AMOUNT, AmountError, parse_label_text_to_int, round
 from ..values.errors import short_repr
 from ..values.forms import Form
 from ..values.label_text import BOOL_WORDS
-from ..values.labels import LabelDefinition, closest_key
+from ..values.labels import NODE_STATES, LabelDefinition, closest_key
 from ..values.values import INT, CapValue, Kind
 
-# The values of `node.state`. They are repeated here because their enum is in placement, which this package must not
-# import.
-_STATES = ("alive", "suspect", "dead", "left")
 # No major version of CUDA or of a compute capability comes near 30. From there on, a number such as 86 or 120 is a name
 # without its point, as in `sm_86` or `cu120`. From 200 on, it is a version as labels store it: 809 is 8.9.
 _VERSIONS_WITHOUT_POINT = range(30, 200)
@@ -36,9 +33,9 @@ def parse_unquoted_value(key: str, label: LabelDefinition | None, raw: str) -> C
     """Parses an unquoted value after `=`, `!=` or in a list."""
     if raw in (TRUE, FALSE):
         return raw == TRUE
-    if key == "node.state" and raw not in _STATES:
-        closest = closest_key(raw, _STATES)
-        hint = f"did you mean {closest}?" if closest else "the states are " + ", ".join(_STATES)
+    if key == "node.state" and raw not in NODE_STATES:
+        closest = closest_key(raw, NODE_STATES)
+        hint = f"did you mean {closest}?" if closest else "the states are " + ", ".join(NODE_STATES)
         raise AmountError(problem=f"node.state is never {short_repr(raw)}", hint=hint)
     if label is not None and label.kind is Kind.STR:
         return raw

@@ -13,11 +13,11 @@ from ..values.devices import model_matches_name
 from ..values.errors import UnclearRequirement, closest_match
 from ..values.forms import Form
 from ..values.label_text import TRUTH_WORDS
-from ..values.labels import ENGINES, LABELS, VITALS, form_of_key, is_node_key, lookup_label, tool_label
+from ..values.labels import ENGINES, LABELS, NODE_STATES, VITALS, form_of_key, is_node_key, lookup_label, tool_label
 from ..values.quoting import quote
 from ..values.synonyms import native_value, translate_foreign_label_key
 from ..values.units import PRICE_WORDS, read_amount, unit_and_period_of_key
-from ..values.values import CapValue, Kind
+from ..values.values import CapValue, Kind, kind_of
 from .failing import FailingTerm
 from .faults import BOUND_SIGNS, LIST_SIGNS
 from .form_terms import ADDRESS, PRODUCT_KEYS, FormTerm, Unquoted, is_part_of_product_name, lacks_port
@@ -56,9 +56,9 @@ _KEY_FORMS = ("{}_mb", "{}_count", "gpu_{}", "cpu_feature_{}", "disk_{}_count")
 _TYPO_SIMILARITY = 0.9
 # Maps the names of 32-bit architectures that also name a family to the family's 64-bit architecture.
 _FAMILIES = {"arm": "arm64", "x86": "amd64"}
-# The Ints that stand for versions which never existed, such as 0.13 or 1.24. The parser makes 99 and 199 of `<1` and
-# `<2`, and a lower bound of 1 asks for any version.
-_IMPOSSIBLE_VERSION_INTS = frozenset((*range(2, 99), *range(110, 199)))
+# The Ints that stand for versions which nobody means, such as 0.13 or 1.24. The parser makes 99 and 199 of `<1` and
+# `<2`, and 1, 100 and 101 of lower bounds that ask for any version. CUDA's headers write 12.4 as 12040.
+_IMPOSSIBLE_VERSION_INTS = (range(2, 99), range(102, 199), range(10_000, 30_000))
 
 
 def undecided_error(failing: FailingTerm, node_name: str) -> UnclearRequirement:
@@ -180,7 +180,11 @@ def impossible_term_errors(
                 yield UnclearRequirement(f"{key} is a value and not a label", f"write {hint}({key})")
             elif isinstance(term, IsFalse) and (meant := _mistyped_key(key)) and any(values_of(meant)):
                 yield UnclearRequirement(f"no known node has {key}", f"write !{meant}, or lacks({key})")
-        elif error := _platform_error(term, constraints, values_of) or _wrong_case_error(term, values_of):
+        elif error := (
+            _platform_error(term, constraints, values_of)
+            or _wrong_case_error(term, values_of)
+            or _wrong_type_error(term, values_of)
+        ):
             yield error
         elif has_exact_values:
             yield from _exact_value_errors(term, values_of, in_device=False)
@@ -195,7 +199,7 @@ def _version_int_errors(term: Constraint, *, in_device: bool) -> Iterator[Unclea
     if label is None or label.form is not Form.HUNDREDS:
         return
     for number in (inside.bound,) if isinstance(inside, (MinInt, MaxInt)) else exact_values(inside):
-        if type(number) is int and number in _IMPOSSIBLE_VERSION_INTS:
+        if type(number) is int and any(number in ints for ints in _IMPOSSIBLE_VERSION_INTS):
             yield UnclearRequirement(
                 f"the Int {number} means version {label.form.format_value(number)} of {key}",
                 "give 100 * major + minor, such as 1204 for 12.4 or 809 for 8.9",
@@ -234,6 +238,20 @@ def _wrong_case_error(exclusion: Constraint, values_of: ValuesOf) -> UnclearRequ
                 f"no known node has {key}={typed}, but some have {value}", f"write {meant}, or {exact}"
             )
     return None
+
+
+def _wrong_type_error(exclusion: Constraint, values_of: ValuesOf) -> UnclearRequirement | None:
+    """Returns an error if an exclusion leaves out no node because of a value's type, as `cuda not in ("12.4")` does."""
+    key, label = exclusion.key, LABELS.get(exclusion.key)
+    if label is None or not isinstance(exclusion, NotOneOf) or label.kind in map(kind_of, exclusion.values):
+        return None
+    value, known = exclusion.values[0], values_of(key)
+    if not known or any(kind_of(each) is not label.kind for each in known):
+        return None
+    return UnclearRequirement(
+        f"{key} has type {label.kind.value}, so it is never the {kind_of(value).value} {format_value(key, value)}",
+        f"give a value of that type, as in {key} not in ({format_value(key, min(known, key=str))})",
+    )
 
 
 def _term_for_value(word: str, key_of: KeyOf, models_of: ValuesOf) -> str | None:
@@ -337,6 +355,10 @@ def _exact_value_errors(term: Constraint, values_of: ValuesOf, *, in_device: boo
             if len(value) < _ID_DIGITS and value not in values_of(key):
                 hint = f"write {written(value + '*')}, or use node.name"
                 yield UnclearRequirement(f"node.id has {_ID_DIGITS} digits, and all of them are compared", hint)
+        elif key == "node.state":
+            if value not in NODE_STATES:
+                hint = "the states are " + ", ".join(NODE_STATES)
+                yield UnclearRequirement(f"node.state is never {quote(value)}", hint)
         elif key == ADDRESS:
             if lacks_port(value):
                 hint = "write an IP address or a network without quotes, such as 10.0.0.0/16, or use node.name"

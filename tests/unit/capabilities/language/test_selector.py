@@ -3,9 +3,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.capabilities import NodeCapabilities, RequirementSyntaxError, parse_requirement
 from shoal.capabilities.language.selector import parse_selector
+from shoal.capabilities.requirement.form_terms import FormTerm, Unquoted
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.requirement.review import review
 from shoal.capabilities.requirement.terms import Equals, HasLabel, LacksLabel, MaxInt, MinInt, NotOneOf, OneOf
+
+
+def words(key, sign, *texts):
+    return FormTerm(key, sign, map(Unquoted, texts))
 
 
 @pytest.mark.parametrize(
@@ -13,22 +18,23 @@ from shoal.capabilities.requirement.terms import Equals, HasLabel, LacksLabel, M
     [
         ("", []),
         (" ", []),
-        ("environment=prod,tier!=frontend", [Equals("environment", "prod"), NotOneOf("tier", ["frontend"])]),
-        ("environment in (production, qa)", [OneOf("environment", ["production", "qa"])]),
-        ("tier notin (frontend,backend)", [NotOneOf("tier", ["frontend", "backend"])]),
+        ("environment=prod,tier!=frontend", [words("environment", "=", "prod"), words("tier", "not in", "frontend")]),
+        ("environment in (production, qa)", [words("environment", "in", "production", "qa")]),
+        ("tier notin (frontend,backend)", [words("tier", "not in", "frontend", "backend")]),
+        ("app!=v1.2", [NotOneOf("app", ["v1.2"])]),
         ("partition,!spot", [HasLabel("partition"), LacksLabel("spot")]),
         ("os==linux", [Equals("os", "linux")]),
-        ("x in (),y=,z in (,a)", [OneOf("x", [""]), Equals("y", ""), OneOf("z", ["", "a"])]),
+        ("x in (),y=,z in (,a)", [OneOf("x", [""]), Equals("y", ""), FormTerm("z", "in", ["", Unquoted("a")])]),
         ("rack=5", [OneOf("rack", ["5", 5])]),
-        ("spot=true", [OneOf("spot", ["true", True])]),
+        ("spot=true", [words("spot", "=", "true")]),
         ("gpu_count=2,gpu_nvidia=true,kernel=5", [Equals("gpu_count", 2), Equals("gpu_nvidia", True),
          Equals("kernel", "5")]),
         ("cuda=12.4", [Equals("cuda", 1204)]),
         ("shoal/gpu_count>1,shoal/gpu_count<4", [MinInt("gpu_count", 2), MaxInt("gpu_count", 3)]),
         ("tpm>-5", [MinInt("tpm", -4)]),
         ("kubernetes.io/arch=amd64,kubernetes.io/os in (linux)", [Equals("arch", "amd64"), OneOf("os", ["linux"])]),
-        ("topology.kubernetes.io/zone=a", [Equals("topology.kubernetes.io/zone", "a")]),
-        ("in in (a),notin", [OneOf("in", ["a"]), HasLabel("notin")]),
+        ("topology.kubernetes.io/zone=a", [words("topology.kubernetes.io/zone", "=", "a")]),
+        ("in in (a),notin", [words("in", "in", "a"), HasLabel("notin")]),
     ],
 )  # fmt: skip
 def test_label_selector_is_parsed_with_kubernetes_semantics(text, terms):
@@ -41,6 +47,24 @@ def test_selector_reads_cuda_and_other_names_of_an_architecture_as_a_requirement
     node = NodeCapabilities({"cuda": 1204, "arch": "arm64"})
     texts = ["cuda>11", "cuda>12", "cuda=12", "cuda<13", "kubernetes.io/arch!=aarch64"]
     assert [node.satisfies(parse_selector(text)) for text in texts] == [True, False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("text", "values", "matching"),
+    [
+        ("roles=web", ["web,db", "web", "db"], ["web,db", "web"]),
+        ("roles!=web", ["web,db", "web", "db"], ["db"]),
+        ("gpu_models notin (tesla-t4)", ["l4,tesla-t4", "l4"], ["l4"]),
+        ("spot!=yes", [True, "yes", False], [False]),
+        ("nvidia_driver>535", ["535.104.05", "550.54.15"], ["550.54.15"]),
+        ("nvidia_driver<550", ["535.104.05", "550.54.15"], ["535.104.05"]),
+        ("kernel=6.1", ["6.1", "6.1.2"], ["6.1"]),
+    ],
+)
+def test_selector_reads_words_and_bounds_on_versions_as_a_requirement_does(text, values, matching):
+    selector = parse_selector(text)
+    (key,) = selector.label_keys
+    assert [value for value in values if NodeCapabilities({key: value}).satisfies(selector)] == matching
 
 
 def test_negated_selector_matches_a_node_without_the_label():

@@ -107,10 +107,20 @@ def test_built_version_is_refused_unless_it_is_an_int_as_labels_store_it(build):
         node(name, [DeviceGroup(kind="gpu", compute=version)], cuda=version, gpu_compute_capability=version)
         for name, version in (("a", 1204), ("b", 1300))
     ]
-    for version in (13, 130):
+    for version in (13, 103, 130, 12040):
         assert "1204 for 12.4" in refusal(found, nodes, build(PlacementRequirement(), version))
     assert found(nodes, build(PlacementRequirement(), 1300)) == "b"
     assert (found(nodes, "cuda<1"), found(nodes, "cuda<2"), found(nodes, "cuda>0")) == ("", "", "ab")
+
+
+def test_exclusion_that_can_leave_out_no_node_is_refused():
+    nodes, it = [node("a", cuda=1204, gpu_nvidia=True), node("b", gpu_nvidia=False)], PlacementRequirement()
+    assert "cuda not in (12.4)" in refusal(found, nodes, it.not_one_of("cuda", ["12.4"]))
+    assert "gpu_nvidia has type Bool" in refusal(found, nodes, parse_selector("gpu_nvidia!=True"))
+    assert "the states are alive" in refusal(found, nodes, it.not_equals("node.state", "up"))
+    assert found(nodes, it.not_one_of("cuda", [1204])) == found(nodes, parse_selector("gpu_nvidia!=true")) == "b"
+    assert found(nodes, it.not_equals("node.state", "dead")) == "ab"
+    assert found([*nodes, node("c", cuda="12.4")], it.not_one_of("cuda", ["12.4"])) == "ab"
 
 
 def test_measurement_and_kubernetes_product_are_refused_unless_a_node_has_that_label():
