@@ -11,7 +11,7 @@ from shoal.agent.errors import Refused
 
 from tests.system.conftest import PATIENCE, environment, wait_until
 
-REASON = "its agent has release 0.16.0; upgrade it to 0.17.0 or later"
+REASON = "its agent has release 0.17.0; upgrade it to 0.18.0 or later"
 
 
 @pytest.fixture

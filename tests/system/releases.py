@@ -38,12 +38,13 @@ _VERSIONS = {
     "fa201070": (0, 15),
     "183dfda5": (0, 16),
     "daa163aa7": (0, 17),
+    "4693280f7": (0, 18),
 }
 RELEASES = tuple(_VERSIONS)
 # Only this release must work beside the current code. The others matter for the data that they stored.
 LAST = RELEASES[-1]
 # The newest release whose agents are refused.
-TOO_OLD = "183dfda5"
+TOO_OLD = "daa163aa7"
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
@@ -94,8 +95,6 @@ def unpacked(release):
     draft = Path(tempfile.mkdtemp(dir=folder.parent))
     draft.chmod(0o755)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        # Use tarfile's data filter if it is available. Python 3.11 has the filter only since 3.11.4.
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(draft / "shoal")
     # Since shoal 0.16.0, installation puts the files of agent/top_level directly into the package `shoal`. Do the same
     # here.
