@@ -28,7 +28,7 @@ from .table import ReasonKind
     asks=lambda situation: tuple(situation.options.features),
     shortcut=Remembered(alike=attrgetter("version")),
 )
-def _has_features(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _old_release_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node whose release of shoal lacks a feature of the work. The reason names the newest such feature."""
     if (record := node.record) is None:
         return
@@ -53,7 +53,7 @@ def max_time_reasons(record: NodeRecord | None, time_s: float | None) -> list[Re
     asks=attrgetter("time_s"),
     shortcut=Remembered(only=attrgetter("max_time_s"), alike=attrgetter("max_time_s")),
 )
-def _allows_duration(node: NodeFacts, situation: Situation) -> list[Reason]:
+def _time_limit_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     return max_time_reasons(node.record, situation.time_s)
 
 
@@ -66,7 +66,7 @@ def _no_jobs_text(reason: Reason) -> str:
     asks=lambda situation: situation.options.job_user is not None and (situation.options.job_user,),
     shortcut=Remembered(alike=attrgetter("job_user")),
 )
-def _runs_jobs(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _no_jobs_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes an agent inside a program whose socket the user's job could not reach."""
     if node.record is not None and not node.record.runs_jobs_of(situation.options.job_user):
         yield Reason(ReasonKind.NO_JOBS, actual=node.record.job_user)
@@ -87,7 +87,7 @@ def _may_refuse_some_user(record: NodeRecord) -> bool:
     asks=lambda situation: not situation.query and situation.needs_claim and (situation.task.user,),
     shortcut=Remembered(only=_may_refuse_some_user),
 )
-def _grants_user_another_claim(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _claim_limit_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node on which the task's user has reached the limit on the number of claims."""
     usage = None if node.record is None else node.record.usage
     users_claims = next((claims for uid, claims in node.at_limit if user_name_for_uid(uid) == situation.task.user), 0)
@@ -95,4 +95,4 @@ def _grants_user_another_claim(node: NodeFacts, situation: Situation) -> Iterato
         yield Reason(ReasonKind.CLAIM_LIMIT, wanted=usage.claims, actual=users_claims)
 
 
-RULES = (_has_features, _allows_duration, _runs_jobs, _grants_user_another_claim)
+RULES = (_old_release_reasons, _time_limit_reasons, _no_jobs_reasons, _claim_limit_reasons)

@@ -67,7 +67,7 @@ def _reasons_by_rules(rules: Iterable[FilterRule], node: NodeFacts, situation: S
     reasons: list[Reason] = []
     for rule in rules:
         found = rule.check(node, situation)
-        if rule is resources.meets_described_needs:  # a description may repeat what the task's fields request
+        if rule is resources.described_need_reasons:  # a description may repeat what the task's fields request
             reported = {reason.kind for reason in reasons}
             found = [reason for reason in found if reason.kind not in reported]
         reasons += found

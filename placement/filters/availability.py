@@ -35,7 +35,7 @@ _INCOMPLETE_STATUS_TEXTS: dict[str, str] = {
     asks=attrgetter("task.is_apple"),
     shortcut=Remembered(),
 )
-def _offers_apple_model(node: NodeFacts, _: Situation) -> Iterator[Reason]:
+def _apple_model_reasons(node: NodeFacts, _: Situation) -> Iterator[Reason]:
     if not node.is_local:
         yield Reason(ReasonKind.APPLE_FM_NOT_LOCAL)
     elif not node.apple_ready:
@@ -66,7 +66,7 @@ def _status_reason_text(reason: Reason) -> str:
     asks=lambda situation: (situation.query, situation.needs_claim, situation.task.bootstraps_ollama),
     shortcut=Remembered(only=lambda record: record.capabilities is None, alike=attrgetter("state")),
 )
-def _is_living_and_known(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def status_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Yields a reason to exclude a node that is gone, or whose capabilities are unknown but matter to the request."""
     if node.status == Status.COMPLETE:
         return
@@ -114,7 +114,7 @@ def _closure_formatter(state: str, goal: str) -> Callable[[Reason], str]:
         only=lambda record: not record.takes_work, alike=attrgetter("unreachable", "schedulable", "weight")
     ),
 )
-def _takes_work(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def closure_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node that is unreachable, or that an operator has closed by a cordon, a drain or a weight of 0."""
     if node.unreachable:
         yield Reason(ReasonKind.UNREACHABLE)
@@ -135,9 +135,9 @@ def _takes_work(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     asks=attrgetter("options.strict"),
     shortcut=Remembered(only=lambda record: record.state is NodeState.SUSPECT, alike=attrgetter("state")),
 )
-def _is_not_suspect(node: NodeFacts, _: Situation) -> Iterator[Reason]:
+def _suspicion_reasons(node: NodeFacts, _: Situation) -> Iterator[Reason]:
     if node.state is NodeState.SUSPECT:
         yield Reason(ReasonKind.SUSPECT)
 
 
-RULES = (_offers_apple_model, _is_living_and_known, _takes_work, _is_not_suspect)
+RULES = (_apple_model_reasons, status_reasons, closure_reasons, _suspicion_reasons)

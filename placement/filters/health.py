@@ -35,7 +35,7 @@ def _memory_pressure_formatter(who: str) -> Callable[[Reason], str]:
     asks=lambda situation: situation.task.is_heavy and situation.policy.filter.pressure_guard,
     shortcut=Remembered(),
 )
-def _has_low_memory_pressure(node: NodeFacts, _: Situation) -> Iterator[Reason]:
+def _memory_pressure_reasons(node: NodeFacts, _: Situation) -> Iterator[Reason]:
     """Yields a reason to exclude a node whose memory pressure is too high for a heavy task.
 
     Linux reports the share of time that processes stall on memory (PSI), and macOS reports a level. The reason's kind
@@ -64,7 +64,7 @@ def _has_low_memory_pressure(node: NodeFacts, _: Situation) -> Iterator[Reason]:
     asks=lambda situation: situation.task.is_heavy and situation.policy.filter,
     shortcut=Remembered(),
 )
-def _is_charged_and_cool(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _battery_and_heat_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node with a low battery, or else an overheated one, from a heavy task."""
     if (resources := node.resources) is None:
         return
@@ -94,10 +94,10 @@ def _nodes_with_failures(situation: Situation) -> Collection[str] | None:
     asks=lambda situation: situation.deciding is not None and situation.policy.filter.failure_memory,
     shortcut=OnlyNamed(_nodes_with_failures),
 )
-def _has_no_recent_failure(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _recent_failure_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     failure = situation.failure(node)
     if failure is not None and failure.is_blocking:
         yield Reason(ReasonKind.FAILURE_MEMORY, actual=failure)
 
 
-RULES = (_has_low_memory_pressure, _is_charged_and_cool, _has_no_recent_failure)
+RULES = (_memory_pressure_reasons, _battery_and_heat_reasons, _recent_failure_reasons)

@@ -37,7 +37,7 @@ def _constraint_text(reason: Reason) -> str:
     asks=lambda situation: situation.task.requirement is not None and situation.task.requirement.constraints,
     shortcut=LabelIndexed(),
 )
-def satisfies_requirement(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def requirement_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node that fails a term of the task's requirement."""
     requirement = situation.task.requirement
     if requirement is not None and (
@@ -63,7 +63,7 @@ def _requirement_and_its_time(situation: Situation) -> Hashable:
     asks=_requirement_and_its_time,
     shortcut=Remembered(only=attrgetter("only_for")),
 )
-def _is_not_dedicated_to_other_work(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def only_for_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node with the setting `only_for`, unless the task's requirement explicitly asks for it."""
     if node.record is not None and not is_admitted_by_only_for_setting(node, situation.task.requirement, situation.now):
         yield Reason(ReasonKind.ONLY_FOR, wanted=only_for_term_text(node.record))
@@ -74,7 +74,7 @@ def _is_not_dedicated_to_other_work(node: NodeFacts, situation: Situation) -> It
     asks=attrgetter("options.avoid"),
     shortcut=OnlyNamed(attrgetter("avoided")),
 )
-def _is_not_avoided(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _avoidance_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     if situation.avoids(node):
         yield Reason(ReasonKind.AVOIDED)
 
@@ -96,7 +96,7 @@ def _anti_affinity_text(reason: Reason) -> str:
     asks=attrgetter("labels_needed"),
     shortcut=OnlyLabelled(labels=attrgetter("labels_needed"), values=attrgetter("apart_values")),
 )
-def _has_usable_grouping_labels(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _grouping_label_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node that lacks a label which the options compare, such as `rack`, or is in a rack to stay out of."""
     for label in situation.labels_needed:
         value_type, value = typed_label_value(node, label)
@@ -107,4 +107,4 @@ def _has_usable_grouping_labels(node: NodeFacts, situation: Situation) -> Iterat
             yield Reason(ReasonKind.ANTI_AFFINITY, wanted=label, actual=value)
 
 
-RULES = (satisfies_requirement, _is_not_dedicated_to_other_work, _is_not_avoided, _has_usable_grouping_labels)
+RULES = (requirement_reasons, only_for_reasons, _avoidance_reasons, _grouping_label_reasons)

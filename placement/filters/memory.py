@@ -37,7 +37,7 @@ def _free_memory_needed_mb(node: NodeFacts, situation: Situation) -> int:
     asks=lambda situation: situation.task.min_free_ram_mb > 0 or situation.task.memory_request_mb > 0,
     shortcut=EnoughMemory(_free_memory_needed_mb),
 )
-def _has_free_memory(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _free_memory_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node whose free memory is below the task's `memory_request_mb` or its `min_free_ram_mb`."""
     free_mb, requested_mb = node.allocatable_at_best_mb, situation.task.memory_request_mb
     minimum_mb = min_free_ram_for_node(node, situation.task)
@@ -61,12 +61,12 @@ def _has_free_memory(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     asks=lambda situation: situation.observed and situation.policy.filter.empirical_peak,
     shortcut=OnlyNamed(attrgetter("observed")),
 )
-def _has_memory_for_past_peak(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _past_peak_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     """Excludes a node that has less free memory than the task used at its peak in earlier runs there."""
     run = situation.observation(node)
     if run is not None and node.allocatable_at_best_mb < run.peak_ram_mb:
         yield Reason(ReasonKind.EMPIRICAL_PEAK_RAM, run.peak_ram_mb, node.allocatable_at_best_mb)
 
 
-RULES = (_has_free_memory, _has_memory_for_past_peak)
+RULES = (_free_memory_reasons, _past_peak_reasons)
 KINDS = frozenset(wording.kind for each in RULES for wording in each.wordings)

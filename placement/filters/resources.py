@@ -52,7 +52,7 @@ def _tools_and_ollama_state(record: NodeRecord) -> Hashable:
     asks=lambda situation: tuple(situation.task.required_tools),
     shortcut=Remembered(alike=_tools_and_ollama_state),
 )
-def _has_tools(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
+def _missing_tool_reasons(node: NodeFacts, situation: Situation) -> Iterator[Reason]:
     if missing := [tool for tool in situation.task.required_tools if not _provides_tool(node, tool)]:
         yield Reason(ReasonKind.MISSING_TOOLS, wanted=tuple(missing))
 
@@ -95,7 +95,7 @@ def _model_shortfall_text(reason: Reason) -> str:
     ),
     asks=attrgetter("needs_claim"),
 )
-def has_room_for_demand_and_model(node: NodeFacts, situation: Situation) -> list[Reason]:
+def demand_and_model_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Excludes a node that lacks the resources that the task requests, or the memory for its model.
 
     A permanent shortage is reported in preference to a temporary one.
@@ -133,7 +133,7 @@ def _reasons_why_model_does_not_fit(node: NodeFacts, situation: Situation) -> li
 
 
 @rule(asks=lambda situation: situation.needs and (situation.needs, situation.task.requirement), shortcut=Remembered())
-def meets_described_needs(node: NodeFacts, situation: Situation) -> list[Reason]:
+def described_need_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Excludes a node that lacks the resources, or the memory for a model, which the task's description asks for."""
     shortage = situation.needs and situation.needs.shortage_on(node, situation.task.requirement)
     if isinstance(shortage, Shortage):
@@ -152,7 +152,7 @@ def _unstated_pools(record: NodeRecord) -> tuple[str, ...]:
 
 
 @rule(asks=lambda situation: situation.task.demand, shortcut=Remembered(alike=_unstated_pools, only=_unstated_pools))
-def _shows_cpus_and_memory(node: NodeFacts, situation: Situation) -> list[Reason]:
+def _unstated_pool_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Excludes a node whose hand-written record does not show the CPUs or the memory that the task requests."""
     record, demand = node.record, situation.task.demand
     if record is None or demand is None or record.capabilities is None:
@@ -186,4 +186,4 @@ def _reason_per_scarce_resource(record: NodeRecord | None, shortage: Shortage) -
     ]
 
 
-RULES = (_has_tools, _shows_cpus_and_memory, has_room_for_demand_and_model, meets_described_needs)
+RULES = (_missing_tool_reasons, _unstated_pool_reasons, demand_and_model_reasons, described_need_reasons)

@@ -3,8 +3,8 @@
 To add a rule:
 
 1. Add a member to `ReasonKind`.
-2. Write the rule in the module of its subject, as `_runs_jobs` in `admission.py` is written, and add it to the `RULES`
-   of that module. `find`, `place`, reservations and explanations then obey it.
+2. Write the rule in the module of its subject, as `_no_jobs_reasons` in `admission.py` is written, and add it to the
+   `RULES` of that module. `find`, `place`, reservations and explanations then obey it.
 
 In `tests/property/placement/test_shortcuts.py`, let the generators vary each field that the rule reads. The manual
 takes its sentence about the reason from `tests/docs/placement_tables.py`.

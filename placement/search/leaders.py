@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
 from typing import overload
 
-from ..filters.resources import has_room_for_demand_and_model, meets_described_needs
+from ..filters.resources import demand_and_model_reasons, described_need_reasons
 from ..index.bits import sample_mask
 from ..index.preselect import (
     mask_with_enough_free_resources,
@@ -53,7 +53,7 @@ class EligibleNodes(Sequence[NodeFacts]):
             mask = mask_with_enough_free_resources(
                 view.index, mask, task.demand, task.requirement, situation.card_labels
             )
-        mask = screen.passing((meets_described_needs,), mask)
+        mask = screen.passing((described_need_reasons,), mask)
         self._preselection = mask
         """Bitset of the nodes that are eligible if the task's model fits on them."""
         self.mask: int = self._mask_where_model_fits(screen, mask)
@@ -70,7 +70,7 @@ class EligibleNodes(Sequence[NodeFacts]):
         if task.waking is not None or (
             vllm_gpu_fraction_if_size_unknown(task) and self._index.filter_cached(mask, "unified", _has_unified_memory)
         ):
-            mask = screen.passing([has_room_for_demand_and_model], mask)
+            mask = screen.passing([demand_and_model_reasons], mask)
         return mask
 
     def __len__(self) -> int:

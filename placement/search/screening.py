@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ..filters.apply import RULES
-from ..filters.resources import has_room_for_demand_and_model, meets_described_needs
+from ..filters.availability import closure_reasons, status_reasons
+from ..filters.labels import only_for_reasons, requirement_reasons
+from ..filters.resources import demand_and_model_reasons, described_need_reasons
 from ..filters.rule import EnoughMemory, FilterRule, LabelIndexed, OnlyLabelled, OnlyNamed, Remembered
 from ..index.bits import mask_from_slots, union_of_masks
 from ..index.label_index import LabelIndex
@@ -24,7 +26,7 @@ from ..situation import Situation
 if TYPE_CHECKING:
     from .candidates import CandidateIndex
 
-CAPABILITY_RULES = tuple(rule for rule in RULES if rule not in (has_room_for_demand_and_model, meets_described_needs))
+CAPABILITY_RULES = tuple(rule for rule in RULES if rule not in (demand_and_model_reasons, described_need_reasons))
 """All rules but those about free resources, which have lookups of their own because the ranking needs their groups."""
 # After an update only a few answers are unknown. Checking those nodes is cheaper than updating their groups.
 _MAX_NODES_WITHOUT_GROUPS = 32
@@ -38,17 +40,36 @@ def _is_unusual(record: NodeRecord) -> bool:
     return any([only(record) for only in _ONLY_TESTS.values()])  # noqa: C419 - a list is faster than a generator
 
 
+def _plain_query(requirement: PlacementRequirement | None, now: float) -> Situation:
+    """Returns the situation of a search that has no options and no demand."""
+    return Situation(Task(requirement=requirement), now=now, query=True)
+
+
+def _may_apply_to_plain_query(rule: FilterRule) -> bool:
+    """Returns False if the rule is skipped in each search without options or a demand, whatever its requirement."""
+    opaque = cast("PlacementRequirement", object())
+    try:
+        return any(rule.asks(_plain_query(requirement, 0.0)) for requirement in (None, opaque))
+    except AttributeError:  # the rule looks into the requirement
+        return True
+
+
+# The rules for which the index has a bitset of the nodes that can fail them in a plain query.
+_INDEXED_RULES = (status_reasons, closure_reasons, only_for_reasons, requirement_reasons)
+_PLAIN_QUERY_RULES = tuple(filter(_may_apply_to_plain_query, CAPABILITY_RULES))
+_ARE_PLAIN_QUERY_RULES_INDEXED = set(_PLAIN_QUERY_RULES) <= set(_INDEXED_RULES)
+
+
 def mask_taking_work(view: View, requirement: PlacementRequirement | None, now: float) -> int:
     """Returns the bitset of the nodes that take new work with this requirement, if they have the resources."""
     index = view.index
     mask = index.present
     if requirement is not None and requirement.constraints:
         mask = mask_meeting_requirement(index, mask, requirement, now)
-    # Without options or a demand, the other rules can exclude only a node that takes no work, or is dedicated to some.
-    # Most queries match no such node, and setting up the rules would cost more than their search.
-    if doubtful := mask & (~index.schedulable | index.closed):
-        situation = Situation(Task(requirement=requirement), now=now, query=True)
-        return mask & ~doubtful | NodeScreen(view, situation).passing(CAPABILITY_RULES, doubtful)
+    # The indexed rules can exclude only a node that takes no work, or is dedicated to some. Most queries match no such
+    # node, and setting up the rules would cost more than their search.
+    if doubtful := mask & (~index.schedulable | index.closed) if _ARE_PLAIN_QUERY_RULES_INDEXED else mask:
+        return mask & ~doubtful | NodeScreen(view, _plain_query(requirement, now)).passing(_PLAIN_QUERY_RULES, doubtful)
     return mask
 
 
