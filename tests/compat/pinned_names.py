@@ -154,8 +154,9 @@ def _keys_pin(kind):
 
 
 def _job_pins():
-    """Yields the messages of jobs, whose class statements name a `kind`, and the values with the same root class."""
-    messages = {}
+    """Yields the messages of jobs, which have a `kind`, and the values with the same root class."""
+    submissions = _resolve("shoal.agent.jobs.queue.client_messages:SUBMIT_REQUEST_BY_RELEASE").values()
+    messages = {message: message._kind for message in submissions}
     for module, path in _sources().items():
         for name, kind in re.findall(r'^class (\w+)\([^)]*\bkind="([^"]+)"', path.read_text(), re.MULTILINE):
             messages[_resolve(f"{module}:{name}")] = kind
