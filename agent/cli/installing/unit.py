@@ -18,6 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from ....capabilities.support.paths import is_present
 from ... import __version__
 from ...errors import Refused, ShoalError
 from ...jobs import INSTALLED_FLAG
@@ -86,12 +87,12 @@ class UserUnit:
 
     @property
     def is_installed(self) -> bool:
-        return self._folder.exists()
+        return is_present(self._folder)
 
     def read_commands(self) -> CommandStack:
         """Returns the commands that are stored for this unit. The stack is empty if nothing is installed."""
         path = self._folder / _COMMANDS_FILE
-        return CommandStack.from_json(path.read_bytes(), str(path)) if path.exists() else CommandStack()
+        return CommandStack.from_json(path.read_bytes(), str(path)) if is_present(path) else CommandStack()
 
     def store_commands(self, stack: CommandStack) -> None:
         _write_file_atomically(self._folder / _COMMANDS_FILE, stack.to_json())

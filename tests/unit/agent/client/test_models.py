@@ -18,6 +18,8 @@ from shoal.agent.errors import BadArgument, BadConfiguration
 from shoal.placement.models.need import estimate_model_memory
 from shoal.placement.wire.requests import task_from_map
 
+from tests.permissions import closed
+
 GIB = 1 << 30
 LLAMA_8B = {
     "hidden_size": 4096,
@@ -118,6 +120,13 @@ def test_gguf_file_yields_weight_size_parameters_quantisation_and_shape(tmp_path
     expected = {"name": "m", "weights_mb": 2048, "parameters": 4 * 10**9, "quantisation": "Q4_K_M", **SHAPE}
     expected["shape"] = {**SUMS, "vocabulary": 3}
     assert model_task(path) == model_task(str(tmp_path)) == {"model": expected}
+
+
+def test_weights_behind_a_link_into_a_closed_folder_are_an_error_and_not_left_out(tmp_path):
+    model = make(tmp_path / "model", {**CONFIG, "a.safetensors": 30})
+    (model / "b.safetensors").symlink_to(make(tmp_path / "blobs", {"b.safetensors": 30}) / "b.safetensors")
+    with closed(tmp_path / "blobs"), pytest.raises(BadArgument, match="Permission denied"):
+        model_task(model)
 
 
 def test_per_layer_kv_head_counts_are_averaged(tmp_path):
