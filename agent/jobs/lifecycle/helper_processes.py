@@ -28,12 +28,9 @@ from ..system.processes import ProcessTable
 from .cpu_activity import CpuActivity
 
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
+_FORK_SERVER_MARKER = b"multiprocessing.forkserver "
 # Substrings of the command lines of the workers, the fork server and the resource tracker of `multiprocessing`.
-_MULTIPROCESSING_MARKERS = (
-    b"multiprocessing.spawn ",
-    b"multiprocessing.forkserver ",
-    b"multiprocessing.resource_tracker ",
-)
+_MULTIPROCESSING_MARKERS = (b"multiprocessing.spawn ", _FORK_SERVER_MARKER, b"multiprocessing.resource_tracker ")
 # Substrings of the command lines of the pool workers of joblib and of `torch.compile`.
 _POOL_WORKER_MARKERS = (b"loky.backend.popen_loky_posix", b"/compile_worker/__main__.py")
 # The process names of the Weights & Biases service and PyTorch's shared memory manager. Neither saves work on SIGTERM.
@@ -56,9 +53,7 @@ def find_subprocesses_needed_to_save_work(
     `job_processes` must list parents first. `launchers` has the pids of programs like torchrun. Their children are the
     main programs, and so are not returned as their subprocesses.
     """
-    saving_programs = {
-        pid for pid in job_processes if pid not in launchers and may_save_work_on_sigterm(pid) and not _is_shell(pid)
-    }
+    saving_programs = {pid for pid in find_savers(job_processes) if pid not in launchers and not _is_shell(pid)}
     programs_by_helper: dict[int, set[int]] = {}
     for pid, process in job_processes.items():
         parent = process.parent
@@ -95,6 +90,38 @@ def may_save_work_on_sigterm(pid: int) -> bool:
     return processes.process_name(pid) not in (_DATA_LOADER_NAME, *_SERVICE_NAMES)
 
 
+def find_savers(job_processes: ProcessTable) -> set[int]:
+    """Returns the processes that might save work on SIGTERM.
+
+    A fork server saves nothing, although it has its program's handler if the main module sets one on import.
+    """
+    return set(filter(may_save_work_on_sigterm, job_processes)) - _find_fork_servers(job_processes)
+
+
+def find_programs_waiting_for_children(job_processes: ProcessTable) -> set[int]:
+    """Returns the processes that only wait for a child to exit, as in `Process.join` of `multiprocessing`.
+
+    The children that a fork server starts for a program are the server's own, so the program cannot use wait(2). It
+    polls pipes instead, to which the server writes their exit codes.
+    """
+    waiting = set(filter(processes.is_waiting_for_child, job_processes))
+    for server in _find_fork_servers(job_processes):
+        program = job_processes[server].parent
+        polled = processes.polled_files(program) if program in job_processes else None
+        if polled and polled.issubset(processes.open_files(server)):
+            waiting.add(program)
+    return waiting
+
+
+def _find_fork_servers(job_processes: ProcessTable) -> set[int]:
+    """Returns the fork servers of `multiprocessing`, without their children, which have the same command line."""
+    return {
+        pid
+        for pid, process in job_processes.items()
+        if not process.is_fork and _FORK_SERVER_MARKER in processes.read_proc_file(pid, "cmdline")
+    }
+
+
 class SubprocessSigtermScheduler:
     """Decides when to send the postponed SIGTERM to helper processes, such as data loaders. It does no I/O."""
 
@@ -116,7 +143,7 @@ class SubprocessSigtermScheduler:
 
         They are no longer tracked afterwards.
 
-        `waiting_for_child` has the pids that are blocked in wait(2). `saving_helpers` has the subprocesses that handle
+        `waiting_for_child` has the pids that only wait for a child. `saving_helpers` has the subprocesses that handle
         SIGTERM, and so might save work of their own. `overdue_pool_workers` have had their time to finish a task.
         """
         alive = {pid: process for pid, process in job_processes.items() if not process.is_zombie}

@@ -80,7 +80,7 @@ class StopSignalSender:
         """
         launchers = find_launcher_processes(job_processes)
         helpers = helper_processes.find_subprocesses_needed_to_save_work(job_processes, launchers)
-        may_save = set(filter(helper_processes.may_save_work_on_sigterm, job_processes))
+        may_save = helper_processes.find_savers(job_processes)
         self._helpers = helper_processes.SubprocessSigtermScheduler(job_processes, helpers)
         self._launchers = LauncherSigtermScheduler(job_processes, launchers, savers=may_save - {*helpers, *launchers})
 
@@ -119,8 +119,8 @@ class StopSignalSender:
         ]
         _signal_each(pixi_processes_to_kill_on_stop(job_processes, orphans), signal.SIGKILL)
 
-        waiting_for_child = set(filter(processes.is_waiting_for_child, job_processes))
-        saving_helpers = set(filter(helper_processes.may_save_work_on_sigterm, self._helpers.spared))
+        waiting_for_child = helper_processes.find_programs_waiting_for_children(job_processes)
+        saving_helpers = helper_processes.find_savers(job_processes) & self._helpers.spared.keys()
         pool_workers = {
             pid for pid in self._helpers.spared if ends_awaited_pools and helper_processes.is_pool_worker(pid)
         }

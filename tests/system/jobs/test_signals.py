@@ -42,6 +42,28 @@ if __name__ == "__main__":
     print(json.dumps([code, [method for method, worker in workers.items() if worker.is_alive()]]), flush=True)
     os._exit(0)
 """
+# It only joins its trainer. Its handler is set on import, so the fork server has it too.
+SWEEP = """
+import multiprocessing, os, signal, sys, time
+
+stops = []
+signal.signal(signal.SIGTERM, lambda *_: stops.append(time.monotonic()))
+
+def train(ready):
+    ready.set()
+    while not stops:
+        time.sleep(0.5)
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context("forkserver")
+    ready = context.Event()
+    trainer = context.Process(target=train, args=[ready])
+    trainer.start()
+    ready.wait()
+    print(os.environ["SHOAL_CLAIM"], flush=True)
+    trainer.join()
+    print(trainer.exitcode, time.monotonic() - stops[0])
+"""
 # Notes each SIGUSR1. With a number above 0, it has a child that does the same.
 LISTENER = """
 import os, signal, subprocess, sys, time
@@ -65,6 +87,13 @@ def test_child_processes_get_sigterm_only_after_a_parent_that_handles_sigterm_ha
     # The script lives on, so the trainer is no child of the keeper, and its end is not the command's.
     script = f"trap : TERM; {sys.executable} -S {tmp_path}/trainer.py | (trap '' TERM; cat)"
     assert json.loads(cancelled_when_up(lab, "sh", "-c", script)) == [-15, ["fork", "spawn", "forkserver"]]
+
+
+def test_trainer_from_a_fork_server_gets_sigterm_while_its_parent_only_joins_it(lab, tmp_path):
+    (tmp_path / "sweep.py").write_text(SWEEP)
+    code, seconds = cancelled_when_up(lab, sys.executable, "-S", str(tmp_path / "sweep.py")).split()
+    # If the wait were not recognised as a join, the idle trainer would be spared for 30 s.
+    assert (int(code), float(seconds) < 25) == (0, True)
 
 
 def test_subshell_loop_is_stopped_on_cancel_before_its_next_iteration(lab):
