@@ -54,9 +54,6 @@ class KeptResponses:
     def __del__(self) -> None:
         self._close_channel()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return KeptResponses, (self._socket_path,)
-
     def close(self) -> None:
         self._reset_after_fork()
         with self._lock:
