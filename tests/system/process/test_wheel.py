@@ -107,5 +107,5 @@ def test_wheel_metadata_declares_the_entry_point_license_and_python_version(unpa
     assert "shoal = shoal.agent.cli:main" in (info / "entry_points.txt").read_text()
     metadata = email.message_from_string((info / "METADATA").read_text())
     assert (metadata["Name"], metadata["License-Expression"]) == ("shoal", "Apache-2.0")
-    assert metadata["Requires-Python"] == ">=3.11"
+    assert metadata["Requires-Python"] == ">=3.14"
     assert [name.name for name in (info / "licenses").iterdir()] == ["LICENSE"]
