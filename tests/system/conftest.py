@@ -51,6 +51,8 @@ NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "proc
 # If a test uses several, the first in this list decides. `debian_package` must come first, because two workers that
 # built the package at once would collide in build/.
 SLOW_SHARED_FIXTURES = ("debian_package", "debian_tree", "wheel")
+# An agent that uses something deprecated fails its test. `forked_agent` does the same for the agents that it starts.
+_STRICT_WARNINGS = {"PYTHONWARNINGS": "error::DeprecationWarning"}
 EXCLUDED_VARIABLE_PREFIXES = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
 
@@ -166,7 +168,7 @@ class AgentProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=environment(**extra),
+                env=environment(**(_STRICT_WARNINGS if self.command is COMMAND else {}) | extra),
             )
         return self
 

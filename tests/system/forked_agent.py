@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 from shoal.agent.cli import main
@@ -40,6 +41,7 @@ def _run_cli_in_fork(arguments, log, variables, namespace):
             os.dup2(file.fileno(), stream)
     if namespace:
         _enter_network_namespace(namespace)
+    warnings.simplefilter("error", DeprecationWarning)
     sys.argv = ["shoal", *arguments]
     sys.exit(main())
 
