@@ -17,7 +17,7 @@ from typing import Any
 # Modules that are loaded only on first use. trio, structlog, attrs and the agent import them, but many agents never use
 # them. Loading them takes 4 MiB, and a tenth of the CPU time of the agent's startup.
 #
-# `importlib.util.LazyLoader` does not help, because in Python 3.11 any later `import` statement loads the module.
+# `importlib.util.LazyLoader` does not help, because any later `import` statement loads the module.
 # Patching the imports out of the libraries would need maintenance.
 DEFERRED_MODULES = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile", "tomllib", "shutil", "textwrap")
 
@@ -65,8 +65,7 @@ def defer_imports() -> None:
     for name in BLOCKED_MODULES:
         # A None entry in `sys.modules` makes the import raise ImportError, as if the module were not installed.
         sys.modules.setdefault(name, None)  # pyright: ignore[reportArgumentType]
-    # Keep `logging` from looking up the current asyncio task. From Python 3.12 on, it does so for each log record,
-    # which would load asyncio.
+    # Keep `logging` from looking up the current asyncio task for each log record, which would load asyncio.
     vars(importlib.import_module("logging"))["logAsyncioTasks"] = False
 
 

@@ -10,14 +10,6 @@ import sys
 import time
 
 import attrs
-from moved_names import (
-    GroupShape,
-    Strategy,
-    capacity_now,
-    choose_wait_candidates,
-    limit_gpus_of_wait_candidates,
-    limit_integrated_and_minor_gpus,
-)
 from shoal.agent.node.claims.queue_messages import ForecastStart
 from shoal.agent.reserving.backfill_reservation import BackfillReservation, PredictedNodeAvailability
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
@@ -32,6 +24,11 @@ from shoal.placement import (
     find_suitable_nodes,
     place,
 )
+from shoal.placement.claims.capacity import capacity_now
+from shoal.placement.claims.gpu_limits import limit_integrated_and_minor_gpus
+from shoal.placement.claims.shape import GroupShape
+from shoal.placement.claims.strategies import Strategy
+from shoal.placement.claims.waiting import choose_wait_candidates, limit_gpus_of_wait_candidates
 from shoal.placement.wire.requests import options_from_map, task_from_map
 
 NOW = 10_000.0

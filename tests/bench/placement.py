@@ -26,7 +26,7 @@ import tracemalloc
 from pathlib import Path
 
 import attrs
-from moved_names import allow_gc_pauses, candidates_of, without_gc
+from shoal.agent.queries.gc_pauses import allow_gc_pauses, without_gc
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.values.devices import DeviceGroup
@@ -47,6 +47,7 @@ from shoal.placement import (
     select_best_node,
 )
 from shoal.placement.resources.usage import GpuUsage, Usage
+from shoal.placement.search.candidates import candidates_of
 from shoal.placement.wire.requests import task_from_map
 
 NOW = 1000.0

@@ -19,7 +19,6 @@ from functools import partial
 
 import attrs
 from large_cluster import SETTINGS, touch
-from moved_names import in_loop
 from shoal.agent import AgentThread, Config
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
@@ -45,13 +44,13 @@ def fill(agent, nodes, racks):
         labels = {**agent.show().labels, "rack": f"r{n % racks}", "zone": f"z{n % racks % ZONES}", "ssd": n % 2 == 0}
         capabilities = NodeCapabilities(labels)
         copies.append(attrs.evolve(own, node_id=f"{n:032x}", name=f"node{n}", addr="", capabilities=capabilities))
-    in_loop(agent, setattr, roster, "_view", View.of([own, *copies], own.node_id))
+    agent._access.in_loop(setattr, roster, "_view", View.of([own, *copies], own.node_id))
 
 
 def search_ms(agent, rules):
     finder = CapacityFinder(agent, {"cpus": 1, "options": rules})
     search = CapacitySearch(2 * COUNT)
-    in_loop(agent, touch, agent._agent.parts.roster)  # so that no answer is cached
+    agent._access.in_loop(touch, agent._agent.parts.roster)  # so that no answer is cached
     began = time.process_time()
     if rules:
         sites = finder.topology_reader.refresh_cache({f"{n:032x}" for n in range(1, COUNT)}).values()

@@ -17,7 +17,7 @@ import time
 import types
 
 LINUX_ONLY = {
-    os: "O_PATH O_TMPFILE pidfd_open memfd_create eventfd pipe2 sched_getaffinity fdatasync posix_fallocate waitid",
+    os: "O_PATH O_TMPFILE pidfd_open memfd_create eventfd pipe2 sched_getaffinity fdatasync posix_fallocate",
     socket: "AF_NETLINK SOCK_CLOEXEC SOCK_NONBLOCK SO_PEERCRED MSG_ERRQUEUE TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO",
     signal: "pidfd_send_signal sigtimedwait SIGRTMIN SIGPWR",
     select: "epoll POLLRDHUP",

@@ -126,7 +126,7 @@ def _extend_claim_time_limits(
 
 
 def _undo_extension(agent: JobClient, claim_id: str, by_s: float) -> bool:
-    """Takes `by_s` seconds back from a claim. Returns False if it keeps them, as on a silent node or one of 0.17.0."""
+    """Takes `by_s` seconds back from a claim. Returns False if it keeps them, as on a silent node."""
     try:
         agent.call("extend", {"claim_id": claim_id, "by_s": by_s, "undo": True})
     except ShoalError as error:

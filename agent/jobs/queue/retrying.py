@@ -61,8 +61,8 @@ def retry_job(queues: QueueFinder, target: JobId) -> RetryResult:
 
 
 def _dependents_in(answer: Mapping[str, Any]) -> dict[int, int]:
-    """Returns the numbers of tasks, by job, that a queue has revived by itself. A queue of 0.17.0 revives none."""
-    return {int(job): count for job, count in answer.get("dependents", {}).items()}
+    """Returns the numbers of tasks, by job, that a queue has revived by itself."""
+    return {int(job): count for job, count in answer["dependents"].items()}
 
 
 @contextlib.contextmanager

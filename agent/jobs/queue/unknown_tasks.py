@@ -35,7 +35,7 @@ def explain_task_state(task: Mapping[str, Any], typed_id: str) -> str:
     `typed_id` is the id by which this process reaches the task or its job. It may have a suffix such as `@alpha`.
     """
     reason = task["reason"] or ""
-    # The field is missing if the queue is of 0.17.0, and None if it is not running.
+    # The field is also None if the queue is not running.
     if task.get("unknown_since") is None:
         return reason
     if task["lost_at"] is None:

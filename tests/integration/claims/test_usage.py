@@ -4,7 +4,6 @@ import time
 
 import pytest
 import trio
-from shoal.agent.api.calls import past_usage
 from shoal.agent.cli import entry as cli
 from shoal.agent.node.claims.usage_totals import DAY_SECONDS, ResourceTime
 
@@ -67,11 +66,3 @@ async def test_rows_that_exceed_one_message_arrive_whole(open_lab):
         for number, user in enumerate(users):
             charge(lab, "b", user, days_ago=1 + number % 5)
         assert [row["user"] for row in (await lab.call("a", "usage"))["usage"]] == users
-
-
-async def test_a_node_of_an_older_release_is_named_with_the_reason(open_lab, monkeypatch):
-    upgrade_message = past_usage.upgrade_message
-    monkeypatch.setattr(past_usage, "upgrade_message", lambda _version, feature: upgrade_message("0.17.0", feature))
-    async with open_lab(a=0, b=0) as lab:
-        (node,) = (await lab.call("a", "usage"))["unanswered"]
-        assert (node["name"], "upgrade it to 0.18.0 for shoal usage" in node["reason"]) == ("b", True)

@@ -1,6 +1,8 @@
+import errno
 import io
 import json
 import re
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -38,6 +40,19 @@ def test_json_format_writes_one_object_per_line():
     fields = json.loads(line("json"))
     assert list(fields) == ["timestamp", "level", "event", "node", "count"]
     assert (fields["event"], fields["node"], fields["count"], fields["level"]) == ("member.joined", "n1", 3, "info")
+
+
+def test_exception_is_logged_without_its_traceback_if_formatting_that_needs_a_file_descriptor(monkeypatch):
+    stream = io.StringIO()
+    configure_logging("info", "json", stream=stream, environ={})
+    with monkeypatch.context() as patch:
+        patch.setattr("traceback.TracebackException", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+        try:
+            int("x")
+        except ValueError:
+            Log("shoal.test").exception("api.failed")
+    fields = json.loads(stream.getvalue())
+    assert (fields["event"], fields["error"][:10]) == ("api.failed", "ValueError")
 
 
 def test_auto_log_format_uses_colour_only_on_a_terminal():

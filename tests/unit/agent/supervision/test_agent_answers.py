@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
-from shoal.agent.errors import BadArgument, BadRequirement, Unreachable
+from shoal.agent.errors import BadRequirement, Unreachable
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.node_order import WorkerDistribution, best_node_for_worker
@@ -232,19 +232,6 @@ def test_node_qualifies_for_in_place_replacement_only_if_the_new_worker_would_fi
     assert CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes == ["id-a"]
     cluster.remove(cluster.rows[2].instance)
     assert not CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes
-
-
-def test_update_replaces_in_place_with_an_agent_that_cannot_count_a_claim_as_released(cluster):
-    def explain(asked, explain=cluster._explain):
-        if "released" in asked:
-            raise BadArgument("argument released: there is no such argument", path="released")
-        return explain(asked)
-
-    cluster.nodes["b"].slots = 0
-    for node in "aab":
-        cluster.add_worker(node)
-    cluster._explain = explain
-    assert CapacityFinder(cluster, {}).find_free_nodes(search_in_place_of(cluster.rows)).in_place_nodes == ["id-a"]
 
 
 def test_slow_unsuccessful_capacity_search_is_repeated_sooner_if_the_cluster_changed(cluster, clock):

@@ -75,8 +75,6 @@ def test_client_node_objects_keep_only_for_when_copied_or_pickled():
             assert filter_candidates([each], Task(requirement=parse_requirement("owner"))).eligible
 
 
-def test_a_dedicated_nodes_record_round_trips_also_behind_the_fake_cordon_of_release_0_17():
+def test_a_dedicated_nodes_record_round_trips():
     plain = record_to_map(DESK, with_capabilities=True)
-    cordon = {"schedulable": "cordoned", "schedule_note": {"reason": "only for backup"}}
-    faked = plain | cordon | {"actual": {"schedulable": "yes", "schedule_note": {}}}
-    assert record_from_map(plain, None) == record_from_map(faked, None) == DESK
+    assert record_from_map(plain, None) == DESK

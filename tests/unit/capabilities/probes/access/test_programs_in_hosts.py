@@ -88,7 +88,6 @@ REAPERS = {
     "ignores": "signal.signal(signal.SIGCHLD, signal.SIG_IGN)",
     "handler": "signal.signal(signal.SIGCHLD, reap)",
     "C code": "import ctypes; ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_IGN))",
-    "C code, no waitid": "del os.waitid; import ctypes; ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(1))",
     "gevent": "from gevent import monkey; monkey.patch_all()",
 }
 
