@@ -10,13 +10,12 @@ import contextlib
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from ..errors import AgentClosed
 from .loops import running_loop
 from .loops.interface import EventLoop, LoopTask
 
-_Result = TypeVar("_Result")
 _BLOCK_ENDED_MESSAGE = "the block of supervise has ended"
 
 
@@ -34,7 +33,7 @@ class EventLoopThreadBridge:
         """The running tasks, keyed by the future on which the submitting thread waits."""
         self._is_closed = False
 
-    async def wait_for_result(self, future: Future[_Result]) -> _Result:
+    async def wait_for_result[Result](self, future: Future[Result]) -> Result:
         """Returns the result of a `concurrent.futures` future, without blocking the event loop while waiting."""
         await self._wait_until_done(future)
         return future.result()

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator
-from typing import Any, TypeVar
+from typing import Any
 
 from ..protocol.frames import Answer
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class PublishedServiceContextManager:
@@ -32,6 +30,6 @@ class PublishedServiceContextManager:
     async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
         await self._awaited.__aexit__(*exception)
 
-    def __call__(self, function: _Function) -> _Function:
+    def __call__[Function: Callable[..., Any]](self, function: Function) -> Function:
         assert isinstance(self._blocking, ContextDecorator)  # noqa: S101 - made by `contextlib.contextmanager`
         return self._blocking(function)

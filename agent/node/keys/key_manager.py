@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import trio
@@ -52,7 +52,6 @@ from .store import StoredKeys, load_initial_keys, ring_with_extra_keys, warn_if_
 
 log: Log = Log("shoal.agent")
 
-_Result = TypeVar("_Result")
 
 # The grace period, in seconds, during which a removed encryption key still works. It gives gossip time to tell all
 # peers of the removal, even with the slow `wan` profile. Until then, a peer that sends with the old key gets its reply
@@ -619,14 +618,14 @@ class KeyManager:
         )
         return sign_and_adopt_document(document, self._stored, (*ring.keys, *self._desired_ring.keys))
 
-    def _plan_store_and_activate_keys(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
+    def _plan_store_and_activate_keys[Result](self, stored: StoredKeys, result: Result) -> PlannedChange[Result]:
         """Returns a pending change that writes the keys to disk, starts using them, and yields `result`.
 
         If the write fails, the change fails. That suits an operator's command. Do not use this for keys received by
         gossip, which must be adopted even if the disk is full.
         """
 
-        def apply() -> _Result:
+        def apply() -> Result:
             self._activate_stored_keys(stored)
             return result
 
