@@ -57,6 +57,14 @@ def test_writing_to_dev_stderr_erases_nothing(logs, tmp_path):
     assert [(tmp_path / name).read_text() for name in ("runs", "errors")] == ["yesterday\none\nfour", "two\nthree\n"]
 
 
+@pytest.mark.needs("node")
+def test_output_is_whole_beside_node_js(logs, tmp_path):
+    helper = "console.log('up'); setTimeout(() => {}, 3e5)"
+    (tmp_path / "table").write_text(table := "row\n" * 2_000_000)
+    job = shell(f'node -e "{helper}" & until grep -q up out; do sleep 0.05; done; cat table; kill $!', log="out")
+    assert (job.wait(45), job.log() == "up\n" + table) == (True, True)
+
+
 @pytest.mark.parametrize(("options", "state"), [({}, "failed"), ({"publish": "talker"}, "done")], ids=["job", "worker"])
 def test_job_whose_output_cannot_be_stored_fails_but_a_worker_does_not(logs, lab, tmp_path, eventually, options, state):
     job = shell(f"echo $PPID; {UNTIL_GO}; seq 100000; touch finished", log="out", **options)

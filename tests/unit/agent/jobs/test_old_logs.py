@@ -83,7 +83,7 @@ def test_log_cleanup_keeps_the_log_of_an_abandoned_task_that_still_runs(folder):
 def test_log_cleanup_keeps_the_log_of_a_retry_that_began_after_the_cleanup_request(folder):
     left(folder, ALL_OVER.replace(kept_tasks=["1"]), "1.log")
     with contextlib.closing(CopyStatusFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))) as file:
-        os.close(file._open_log(file.status.log))
+        os.close(file._logs._open_log(file.status.log))
         assert "1.log" in left(folder, ALL_OVER)
 
 

@@ -102,11 +102,11 @@ def test_size_limited_log_keeps_its_newest_lines_and_a_follower_reads_each_line_
     with (path := tmp_path / "log").open("ab+") as file:
         bounded = log_pipe.LogPipe(file.fileno(), is_bounded=True)
         for line in lines:
-            os.write(bounded.write_fd, line)
+            os.write(bounded.write_fds[0], line)
             bounded.drain()
             queue.content = path.read_bytes()
             assert (read(reader), len(queue.content) <= 200) == (line, True)
-        os.close(bounded.write_fd)
+        bounded.close()
     note, *kept = queue.content.splitlines(keepends=True)
     assert (note, kept) == (b"shoal: older lines were removed\n", lines[-max(12, len(kept)) :])
 
