@@ -12,10 +12,11 @@ import sys
 import time
 
 import pytest
-from deadlines import PATIENCE
 from shoal.agent.jobs.detached import large_pipes, log_pipe
 from shoal.agent.jobs.detached.large_pipes import LARGE_PIPE_BYTES
 from shoal.agent.jobs.detached.log_pipe import LineBuffer, LogPipe
+
+from tests.deadlines import PATIENCE
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs F_SETPIPE_SZ and /proc")
 
