@@ -214,6 +214,7 @@ _ANSWERS: dict[str, Check] = {
             **dict.fromkeys(("generation", "weight", "watchers", "round_trip_ms"), INT),
             **dict.fromkeys(("seeds", "warnings", "http", "forgotten"), TEXTS),
             **dict.fromkeys(("gossip", "calls"), string_map_schema(NUMBER)),
+            "absent_since": string_map_schema(INT),
             "disk_free_mb": string_map_schema(nullable(INT)),
             "job_ports": list_schema(INT),
             "program_pid": nullable(INT),

@@ -7,27 +7,32 @@ proves that the machine is up, so the worker may still run.
 
 The wait ends when the agent lists the worker again or confirms the claim's end, when the machine is silent, when the
 node is forgotten, or when the lease and the grace period have passed. There is no wait for a worker that dies with its
-embedded agent. A supervisor that starts while an agent is away learns of that node's workers from the local agent.
+embedded agent. A supervisor that starts while an agent is away learns of that node's workers from the local agent,
+and from the file that its predecessor has left (`saved_claims`).
 """
 
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
 from ..client.values import Worker
 from ..errors import NoMatch, ShoalError
 from ..jobs.model.spec import GRACE_SECONDS, SUPERVISED_TTL_SECONDS
-from .core.events import SupervisorEvent, failure_event
+from .core.events import SupervisorEvent, failure_event, warning_event
 from .core.stop_first import MachineLiveness
 from .core.values import GOSSIP_SETTLE_SECONDS, ServiceView, WorkerClaim
 from .reachability import is_machine_up
+from .saved_claims import SavedClaim, SavedClaimsFile
 from .worker_calls import has_claim_ended, query_claim
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from ..client.methods.any_client import AnyClient
 
 _POLL_SECONDS = 0.25
@@ -73,6 +78,11 @@ class LingeringClaimTracker:
         """The address of the agent of each tracked claim, by node id."""
         self.needs_full_scan: bool = True
         """True if all nodes must be asked for stopping workers, because this supervisor may have missed a stop."""
+        self._file: SavedClaimsFile | None = None
+        """None until the predecessor's claims have been read from it."""
+        self._saved: list[SavedClaim] = []
+        self._saving = threading.Lock()
+        self._local_node_id = ""
 
     def update_from_view(self, view: ServiceView, user: str) -> list[WorkerClaim]:
         """Returns the resource claims of workers that are unlisted or unreachable, but may still be running.
@@ -85,8 +95,12 @@ class LingeringClaimTracker:
         if self.needs_full_scan:
             # This supervisor has just started or reconnected, and may have missed a stop. So ask all nodes for workers
             # that are stopping, or whose agent is away.
-            away_seconds = self._fetch_claims_without_agent(user)
-            known.update(self._fetch_stopping_claims(user), away_seconds.keys(), map(WorkerClaim.of, view.workers))
+            gone_seconds = self._fetch_seconds_since_agents_went()
+            away_seconds = self._fetch_claims_without_agent(user, gone_seconds)
+            known.update(self._fetch_stopping_claims(user), map(WorkerClaim.of, view.workers))
+            if self._file is None:
+                away_seconds |= self._restore_saved_claims(gone_seconds)
+            known.update(away_seconds.keys())
             self.needs_full_scan = False
 
         # If this node is cut off from the cluster, the workers on other nodes count as vanished too.
@@ -109,8 +123,10 @@ class LingeringClaimTracker:
         for claim in claims - set(self._survival_seconds):
             self._survival_seconds[claim] = SUPERVISED_TTL_SECONDS + self._grace
             self._start_thread(partial(self._fetch_survival_time, claim))
-        for claim in set(self._survival_seconds) - claims:
-            del self._survival_seconds[claim]
+        if ended := set(self._survival_seconds) - claims:
+            for claim in ended:
+                del self._survival_seconds[claim]
+            self._start_thread(self._save_claims)
         for node_id in set(self._agent_addresses) - {claim.node_id for claim in claims}:
             del self._agent_addresses[node_id]
 
@@ -145,20 +161,61 @@ class LingeringClaimTracker:
             if row["cancelled"] or row.get("stopping")
         ]
 
-    def _fetch_claims_without_agent(self, user: str) -> dict[WorkerClaim, float]:
+    def _fetch_seconds_since_agents_went(self) -> dict[str, float]:
+        """Returns the ids of the dead and departed members, with the seconds since their agent was seen."""
+        members = self._client.call("members", {"labels": False, "states": ["dead", "left"]})["nodes"]
+        return {member["node_id"]: (member["since_ms"] or 0) / 1000 for member in members}
+
+    def _fetch_claims_without_agent(self, user: str, gone_seconds: Mapping[str, float]) -> dict[WorkerClaim, float]:
         """Returns the claims of this service on dead and departed nodes, with the seconds since their agent was seen.
 
         It leaves out a node whose agent has been away for longer than a worker survives.
         """
         away_seconds: dict[WorkerClaim, float] = {}
-        for member in self._client.call("members", {"labels": False, "states": ["dead", "left"]})["nodes"]:
-            seconds = (member["since_ms"] or 0) / 1000
+        for node_id, seconds in gone_seconds.items():
             if seconds < SUPERVISED_TTL_SECONDS + self._grace:
-                node = self._client.call("show", {"node": member["node_id"]})["node"]
+                node = self._client.call("show", {"node": node_id})["node"]
                 for worker in map(Worker.of, node.get("unlisted_workers", ())):
                     if (worker.name, worker.user) == (self._name, user) and worker.claim_id:
                         away_seconds[WorkerClaim.of(worker)] = seconds
         return away_seconds
+
+    def _restore_saved_claims(self, gone_seconds: Mapping[str, float]) -> dict[WorkerClaim, float]:
+        """Resumes tracking the predecessor's claims whose agent is away. Returns them with the seconds of its absence.
+
+        An agent may have run until just now if the local agent, which has restarted, does not list it.
+        """
+        status = self._client.status()
+        away_by_node = {**dict.fromkeys(status.get("absent_since", ()), 0.0), **gone_seconds}
+        self._local_node_id = status["node_id"]
+        self._file = SavedClaimsFile(status["cluster"], status["name"], self._name)
+        try:
+            self._saved = self._file.load()
+        except (OSError, ValueError) as error:
+            self._report(_unusable_file_warning(self._file.path, error))
+        away_seconds: dict[WorkerClaim, float] = {}
+        for claim, address, survival_s in self._saved:
+            if (seconds := away_by_node.get(claim.node_id, survival_s)) < survival_s:
+                away_seconds[claim] = seconds
+                self._survival_seconds[claim] = survival_s
+                self._agent_addresses[claim.node_id] = address
+        return away_seconds
+
+    def _save_claims(self) -> None:
+        """Stores the tracked claims on other nodes, if they have changed. It blocks."""
+        with self._saving:
+            claims = [
+                SavedClaim(claim, address, survival_s)
+                for claim, survival_s in sorted(self._survival_seconds.copy().items())
+                if survival_s and claim.node_id != self._local_node_id
+                if (address := self._agent_addresses.get(claim.node_id))
+            ]
+            if self._file is not None and claims != self._saved:
+                try:
+                    self._file.save(claims)
+                    self._saved = claims
+                except (OSError, ShoalError) as error:
+                    self._report(_unusable_file_warning(self._file.path, error))
 
     def _fetch_survival_time(self, claim: WorkerClaim) -> None:
         """Records the address of the claim's agent, and how long its worker could outlive that agent.
@@ -171,10 +228,14 @@ class LingeringClaimTracker:
                 self._agent_addresses[claim.node_id] = node["addr"]
                 if claim.claim_id in node.get("ends_with_agent", ()):
                     self._survival_seconds[claim] = 0.0
+                # Save already now, because the next call fails for as long as the claim's agent is away.
+                self._save_claims()
+                if self._survival_seconds.get(claim) == 0:
                     return
                 for row in query_claim(self._client, claim.claim_id, claim.node_id)["claims"]:
                     if row["claim_id"] == claim.claim_id:
                         self._survival_seconds[claim] = row["ttl_s"] + self._grace
+                self._save_claims()
                 return
             time.sleep(GOSSIP_SETTLE_SECONDS)
 
@@ -230,6 +291,10 @@ class LingeringClaimTracker:
                 raise
             return address
         return node.addr if node.state in ("dead", "left") or self._is_cut_off(node_id) else None
+
+
+def _unusable_file_warning(path: Path, error: Exception) -> SupervisorEvent:
+    return warning_event(f"cannot use {path} ({error}), so --stop-first may overlook a worker after a reboot")
 
 
 def _replacement_delayed_warning(node: str, seconds: float) -> SupervisorEvent:

@@ -18,9 +18,13 @@ KEEP_MARKER_SUFFIX = ".keep"
 WORKER_MARKER_SUFFIX = ".worker"
 
 
-def jobs_directory() -> str:
+def user_state_directory() -> str:
     base = os.environ.get("XDG_STATE_HOME", "")
-    return os.path.join(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "shoal", "jobs")
+    return os.path.join(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "shoal")
+
+
+def jobs_directory() -> str:
+    return os.path.join(user_state_directory(), "jobs")
 
 
 def node_directory(node_id: str) -> str:

@@ -2,6 +2,7 @@
 
 import time
 
+import attrs
 import pytest
 import trio
 from shoal.agent.cli import entry as cli
@@ -44,6 +45,27 @@ async def test_usage_sums_all_nodes_and_names_a_node_that_has_stopped(open_lab, 
         await lab.stop("a")
         await lab.start("a")
         assert [node["name"] for node in (await lab.call("a", "usage"))["unanswered"]] == ["b"]
+
+
+async def test_node_that_has_left_is_named_after_a_restart_if_it_was_a_member_within_the_period(open_lab):
+    async def unanswered(days):
+        return [node["name"] for node in (await lab.call("a", "usage", since_s=days * DAY_SECONDS))["unanswered"]]
+
+    async with open_lab(a=0) as lab:
+        node_id = (await lab.add("b", node={"leave_on_stop": True})).view.here
+        await lab.until(lambda: node_id in lab["a"]._agent.parts.peers.rows)
+        await lab.stop("b")
+        peers = lab["a"]._agent.parts.peers
+        await lab.until(lambda: peers.rows[node_id].state == "left")
+        await lab.stop("a")
+        await lab.start("a")
+        assert await unanswered(7) == ["b"]
+
+        rows = lab["a"]._agent.parts.peers.rows
+        rows[node_id] = attrs.evolve(rows[node_id], since=int(time.time()) - 20 * DAY_SECONDS)
+        assert (await unanswered(7), await unanswered(30)) == ([], ["b"])
+        await lab.call("a", "forget", node="b")
+        assert await unanswered(30) == []
 
 
 async def test_running_claims_count_and_outlive_a_restart(open_lab):
