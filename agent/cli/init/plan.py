@@ -65,7 +65,10 @@ def make_init_plan(
     """
     if files.places.config.is_file():
         raise UsageError(f"--config: expected a directory, got the file {files.places.config}")
-    key = secrets.token_bytes(KEY_BYTES) if invitation is None else invitation.key
+    if invitation is not None:
+        key = invitation.key
+    else:
+        key = (force and _key_if_only_address_changes(files, flag_settings)) or secrets.token_bytes(KEY_BYTES)
     is_new_key = not _has_cluster_key(files, key, force=force)
     if is_new_key and not force:
         _refuse_if_already_in_cluster(files)
@@ -76,6 +79,9 @@ def make_init_plan(
         **flag_settings,
     }
     current = files.effective_settings
+    # The seeds that a node has are probably out of reach from another network.
+    if force and invitation is not None and "gossip.bind" in _changed_settings(files, flag_settings):
+        wanted["gossip.seeds"] = [*map(address_text, invitation.seeds)]
     # With --force, replace the bind address from an earlier `shoal init` if no route to the seeds uses it.
     if (
         force
@@ -86,7 +92,7 @@ def make_init_plan(
         gossip = _build_config_with_changes(files, wanted).gossip
         if (new_bind := suggest_bind_for_seeds(gossip, invitation.seeds)) is not None:
             wanted |= {"gossip.bind": new_bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
-    changes = {name: value for name, value in wanted.items() if name not in current or current[name].value != value}
+    changes = _changed_settings(files, wanted)
 
     # Only an automatically chosen bind address gets a fallback network, for use if the address disappears.
     bind_fallback = ""
@@ -101,6 +107,24 @@ def make_init_plan(
     _refuse_conflicting_changes(files, changes, force=force)
     config = _build_and_check_config(files, changes)
     return InitPlan(config=config, changes=changes, key=key, is_new_key=is_new_key, bind_fallback=bind_fallback)
+
+
+def _changed_settings(files: NodeFiles, wanted: Mapping[str, object]) -> dict[str, object]:
+    current = files.effective_settings
+    return {name: value for name, value in wanted.items() if name not in current or current[name].value != value}
+
+
+def _key_if_only_address_changes(files: NodeFiles, flag_settings: Mapping[str, str]) -> bytes | None:
+    """Returns this machine's cluster key if it has a valid one, and the flags set its address but change nothing else.
+
+    A new key would lock the machine out of its cluster.
+    """
+    if "gossip.bind" not in flag_settings or _changed_settings(files, flag_settings).keys() - {"gossip.bind"}:
+        return None
+    try:
+        return next(iter(files.read_cluster_keys(files.state_dir)), None)
+    except BadConfiguration:
+        return None
 
 
 def _refuse_conflicting_changes(files: NodeFiles, changes: Mapping[str, object], *, force: bool) -> None:
@@ -163,10 +187,10 @@ def _defaults_for_missing_settings(
 def _cluster_settings_from_invitation(
     files: NodeFiles, invitation: Invitation | None, *, is_new_key: bool
 ) -> dict[str, object]:
-    """Returns the seeds and cluster name to configure. For a new cluster (no invitation), old seeds are cleared."""
+    """Returns the seeds and cluster name to configure. For a new cluster, old seeds are cleared."""
     current = files.effective_settings
     if invitation is None:
-        return {"gossip.seeds": []} if "gossip.seeds" in current else {}
+        return {"gossip.seeds": []} if is_new_key and "gossip.seeds" in current else {}
     settings: dict[str, object] = {"gossip.seeds": [*map(address_text, invitation.seeds)]}
     if not is_new_key and "gossip.bind" in current:
         # Keep the seeds of a node that has joined already, because tokens for the same cluster may list different
