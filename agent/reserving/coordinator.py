@@ -128,7 +128,7 @@ class ClaimCoordinator:
         return renewals
 
     def cancellable_requests(self) -> Iterator[WaitingRequest]:
-        """Yields the requests that can be cancelled: those in the wait queue, and those that may yet join it."""
+        """Yields the requests that can be cancelled: those in the wait queue, and those that still search."""
         yield from self.waitlist.waiting_requests()
         yield from self._pending_searches.waiting_requests()
 
@@ -165,7 +165,7 @@ class ClaimCoordinator:
         request = attrs.evolve(request, since_round=None)
 
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
-            if outcome.claims:
+            if outcome.claims or outcome.is_cancelled:
                 return None
             idle_capacity = await ClaimSearch(self.node_client, request).capacity_if_idle()
             return NeededCapacity(idle_capacity, request.task.requirement, request.shape)
@@ -254,10 +254,12 @@ class ClaimCoordinator:
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest
     ) -> ReserveOutcome:
         """Searches for free capacity. If there is none and the request may wait, waits in the wait queue."""
-        if not wait.seconds or (request.caller.uid, request.claim_id) in self._grants:
-            outcome = await self._search_within_concurrency_limit(request, wait, started_at, request)
+        search = partial(self._search_within_concurrency_limit, request, wait, started_at, request)
+        if (request.caller.uid, request.claim_id) in self._grants:
+            outcome = await search()
         else:
-            search = partial(self._search_for_free_nodes_before_queueing, request, wait, started_at, waiter)
+            if wait.seconds:
+                search = partial(self._search_for_free_nodes_before_queueing, request, wait, started_at, waiter)
             outcome = await self._pending_searches.run_cancellable_node_search(request, waiter, search)
         if outcome is not None:
             return outcome

@@ -1,7 +1,8 @@
-"""`PendingSearches`: tracks requests that are willing to wait but have not joined the wait queue yet.
+"""`PendingSearches`: tracks requests that have neither got their claims nor joined the wait queue yet.
 
 Such a request is still searching for free capacity, or is waiting for earlier identical requests to finish their search
 (see `SearchBurst`). This phase can take seconds if a node does not answer, so the request must be cancellable then.
+Cancelling a claim that it has got so far would not stop it, because it may give that claim up and get another.
 """
 
 from __future__ import annotations
