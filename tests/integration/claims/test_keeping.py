@@ -1,8 +1,12 @@
 """Claims after their grant: finding, listing, handing over and releasing them, also while an agent restarts."""
 
+import contextlib
+
 import pytest
 import trio
-from shoal.agent.errors import Refused, TryAgain
+from shoal.agent import aio
+from shoal.agent.errors import BadArgument, Refused, TryAgain
+from shoal.agent.queries.arguments import check_arguments
 
 
 async def test_a_restarted_agent_finds_claims_by_id_prefix_and_group(open_lab):
@@ -101,3 +105,62 @@ async def test_adopter_cancelled_during_the_handover_leaks_no_claim(open_lab, mo
             await lab.until(lambda: books.ledger.get("job").adopted_by is not None)
             await stream.close()
         await lab.until_empty()
+
+
+@pytest.mark.parametrize("outer", ["reserve", "hold", "keep"])
+async def test_end_of_a_keep_block_leaves_the_claim_to_the_block_around_it(open_lab, outer):
+    async with open_lab(desk=0, box=1) as lab:
+        desk = lab["desk"]
+        async with contextlib.AsyncExitStack() as stack:
+            if outer == "reserve":
+                claim = await stack.enter_async_context(desk.reserve(claim_id="job", gpus=1))
+            elif outer == "hold":
+                claim = await stack.enter_async_context(desk.hold("job", node="box", gpus=1))
+            else:
+                (claim,) = await stack.enter_async_context(desk.keep([await desk.claim("job", node="box", gpus=1)]))
+            async with desk.keep([claim]):
+                pass
+            assert (lab.held(), claim.lost.is_set()) == ({"box": ["job"]}, False)
+        assert lab.held() == {}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_reserve_block_outlasts_one_keep_block_and_its_end_ends_another(open_lab, restarts):
+    async def keep(claim, task_status):
+        with trio.CancelScope() as scope:
+            async with desk.keep([claim]) as (kept,):
+                task_status.started((scope, kept))
+                await kept.lost.wait()
+
+    def count_users():
+        releases = lab["desk"]._agent.api.coordinator.node_client.releases
+        return releases._requesters.total(), releases._borrowers.total()
+
+    async with open_lab(desk=1) as lab, aio.Client(lab["desk"].socket_path) as desk, trio.open_nursery() as nursery:
+        async with desk.reserve(claim_id="job", gpus=1) as claim:
+            (first, _), (_, second) = await nursery.start(keep, claim), await nursery.start(keep, claim)
+            if restarts:
+                await lab.stop("desk")
+                await lab.start("desk")
+            await lab.until(lambda: count_users() == (1, 2))
+            first.cancel()
+            await lab.until(lambda: count_users() == (1, 1))
+            assert await desk.renew("job")
+        await second.lost.wait()
+        assert lab.held() == {}
+
+
+async def test_reserve_block_resumes_at_an_agent_that_does_not_know_the_argument_for_it(open_lab, monkeypatch):
+    def refuse_resumes(declared, arguments):
+        if "resumes" in (arguments or ()):
+            raise BadArgument("unknown argument", path="resumes")
+        return check_arguments(declared, arguments)
+
+    monkeypatch.setattr("shoal.agent.api.registry.check_arguments", refuse_resumes)
+    async with open_lab(desk=1) as lab, aio.Client(lab["desk"].socket_path) as desk:
+        async with desk.reserve(gpus=1) as claim:
+            await lab.stop("desk")
+            releases = (await lab.start("desk"))._agent.api.coordinator.node_client.releases
+            await lab.until(lambda: releases._borrowers or claim.lost.is_set())
+            assert not claim.lost.is_set()
+        assert lab.held() == {}

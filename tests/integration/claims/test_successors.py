@@ -57,13 +57,11 @@ async def test_claim_held_by_several_streams_is_released_when_the_last_stream_cl
         await lab.until_empty()
 
 
-@pytest.mark.parametrize("ending", ["owner", "actor"])
-async def test_claim_kept_without_a_handover_is_released_when_either_stream_closes(open_lab, ending):
+async def test_claim_kept_without_a_handover_is_released_when_its_owners_stream_closes(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, owner = await ask(lab, "reserve_held")
-        streams = {"owner": owner, "actor": keep(lab, fence)}
-        await streams["actor"].receive(None)
-        await streams[ending].close()
+        await keep(lab, fence).receive(None)
+        await owner.close()
         await lab.until_empty()
 
 
