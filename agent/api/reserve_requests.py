@@ -40,6 +40,7 @@ from ..queries.unclear_requests import check_pick
 from ..reserving.request import ReserveRequest
 from .claim_arguments import (
     demand_from_claim_arguments,
+    with_whole_flags,
 )
 from .registry import Request
 
@@ -161,7 +162,7 @@ def _merge_arguments_into_task(request: Request, view: View) -> Task:
     arguments = request.arguments
     task = resolve_names_in_description(view, task_with_amounts(arguments["task"] or Task(), arguments))
     requirement = parse_requirement_and_selector(arguments["requirement"])
-    demand = task.demand or Demand()
+    demand = with_whole_flags(task.demand or Demand(), arguments)
     if task.requirement is not None:
         requirement = task.requirement.with_terms(*requirement.constraints)
     if task.memory_request_mb and not demand.memory_mb:

@@ -121,8 +121,9 @@ def _sendable_model_map(model: Model, context: int) -> dict[str, object]:
 
 
 def _sendable_demand_map(demand: Demand) -> dict[str, object]:
-    if demand.named_gpus:
-        raise UnsendableField("task.demand.named_gpus")
+    for name in ("named_gpus", "whole_cores", "whole_node"):
+        if getattr(demand, name):
+            raise UnsendableField(f"task.demand.{name}")
     sent = demand_to_map(demand)
     if demand.gpu_memory_shown:
         sent["gpu_memory"] = demand.gpu_memory_shown

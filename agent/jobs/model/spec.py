@@ -148,7 +148,7 @@ class JobSpec(PlainValue):
         """
         from .options import features_required_by  # a job's keeper starts without the table
 
-        names: list[str] = []
+        names = [name for name in ("whole_cores", "whole_node") if self.request.get(name)]
         if self.is_distributed:
             names.append("distributed")
         if self.terms.warning_signal:
@@ -170,6 +170,9 @@ class JobSpec(PlainValue):
             assigned |= _rank_and_host_env_variables(claims, rank)
         if self.is_distributed:
             assigned |= _torch_distributed_variables(claims, rank)
+            assigned |= _thread_variables_of_one_process(assigned)
+        if self.request.get("whole_node"):
+            assigned |= _slurm_amount_variables(claim)
         claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
         claim_fields["memory_mb"] = claim.get("memory_mb", 0)
         return CopyLaunch(
@@ -257,6 +260,24 @@ def _torch_distributed_variables(claims: Sequence[ClaimRow], rank: int) -> dict[
     if gpu_count <= 1:
         variables |= {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
     return {name: str(value) for name, value in variables.items()}
+
+
+def _thread_variables_of_one_process(assigned: Mapping[str, str]) -> dict[str, str]:
+    """Divides the claim's threads among the processes of a distributed copy, unless the user has chosen the threads."""
+    if "SHOAL_THREADS" not in assigned:
+        return {}
+    threads = max(1, int(assigned["SHOAL_THREADS"]) // int(assigned["PET_NPROC_PER_NODE"]))
+    return dict.fromkeys(("OMP_NUM_THREADS", "SHOAL_THREADS"), str(threads))
+
+
+def _slurm_amount_variables(claim: ClaimRow) -> dict[str, str]:
+    """Returns Slurm's variables for the size of a whole node, which is not known when the script is submitted."""
+    amounts = {
+        **dict.fromkeys(("SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"), int(claim["cpus"])),
+        "SLURM_MEM_PER_NODE": claim["memory_mb"],
+        "SLURM_GPUS_ON_NODE": len(claim["gpus"]),
+    }
+    return {name: str(amount) for name, amount in amounts.items() if amount}
 
 
 def requests_no_resources(request: Mapping[str, Any]) -> bool:

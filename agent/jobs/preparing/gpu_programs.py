@@ -116,7 +116,7 @@ def thread_oversubscription_hints(spec: JobSpec) -> list[str]:
     """Returns a hint if each torchrun rank would start one thread per CPU of the job, and so oversubscribe the CPUs.
 
     torchrun limits each of several ranks to one thread only if OMP_NUM_THREADS is unset. But shoal sets that variable
-    for a job that claims CPUs.
+    for a job that claims CPUs. With `--distributed`, it divides them by the job's GPUs.
     """
     text = _command_and_script_text(spec)
     if "torch" not in text:
@@ -126,9 +126,11 @@ def thread_oversubscription_hints(spec: JobSpec) -> list[str]:
     if "OMP_NUM_THREADS" in inherited or "OMP_NUM_THREADS" in text:
         return []
     ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN_PATTERN, text)), default=0)
-    if ranks < 2 or (threads := _requested_amount_rounded_down(spec, "cpus")) < 2:
+    cpus = _requested_amount_rounded_down(spec, "cpus")
+    threads = cpus // max(1, _requested_amount_rounded_down(spec, "gpus")) if spec.is_distributed else cpus
+    if threads < 2 or ranks * threads <= cpus:
         return []
-    advice = f"to share the CPUs among {ranks} ranks, set OMP_NUM_THREADS={max(1, threads // ranks)}"
+    advice = f"to share the CPUs among {ranks} ranks, set OMP_NUM_THREADS={max(1, cpus // ranks)}"
     return [f"each of torchrun's ranks starts {threads} threads; {advice}"]
 
 

@@ -1,15 +1,16 @@
-"""Restricts a job's requirement to suitable GPUs: those that vLLM supports, or the type that a Slurm script names.
+"""Restricts a job's requirement to suitable GPUs: those that vLLM supports, or those that a Slurm script names.
 
 A GPU model or compute capability in the user's own requirement takes precedence.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from ....capabilities.language.parser import parse_requirement
 from ....capabilities.requirement import gpu_constraints
 from ....capabilities.requirement.requirement import PlacementRequirement
+from ....capabilities.requirement.slurm_features import requirement_for_features
 from ....capabilities.requirement.terms import OneOf
 from ....capabilities.values.devices import DeviceGroup, model_matches_name
 from ....capabilities.values.errors import RequirementError
@@ -46,6 +47,15 @@ def options_restricted_to_gpu_type(agent: Client, options: JobOptions, gpu_type:
         return None
     restricted = gpu_constraints.with_gpu_condition(_parsed_requirement(options), OneOf("model", models))
     return options.replace(require=str(restricted))
+
+
+def options_restricted_to_features(
+    agent: Client, options: JobOptions, feature_sets: Sequence[frozenset[str]], *, picks_one_set: bool
+) -> JobOptions | None:
+    """Returns the options with a requirement for Slurm features, such as GPU types, or None if no node has them."""
+    nodes = [node.capabilities for node in agent.members(states=("alive", "suspect", "dead"))]
+    requirement = requirement_for_features(feature_sets, nodes, picks_one_set=picks_one_set)
+    return None if requirement is None else options.replace(require=str(requirement))
 
 
 def selects_gpu_model(options: JobOptions) -> bool:

@@ -65,6 +65,7 @@ def build_submission(
     script = find_job_script(options)
     if script:
         options = script.apply_directives(options)
+        options = script.apply_constraint(agent, options)
         options = script.apply_nodelist_and_exclude(agent, options)
         options = script.apply_gpu_type(agent, options)
 

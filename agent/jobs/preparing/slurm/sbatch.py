@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 
 from ....errors import ShoalError, UsageError
 from ...model.options import JobOptions
-from .sbatch_options import DEFAULT_VALUES, REFUSAL_BY_DIRECTIVE, Refusal, directive_name
+from .sbatch_options import DEFAULT_VALUES, REFUSAL_BY_DIRECTIVE, SWITCH_LETTERS, Refusal, directive_name
 from .sbatch_values import PARSER_BY_DIRECTIVE, GpuRequest
 
 DIRECTIVE_PATTERN = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
-# The directives for which an empty list of nodes means no condition.
-_NODE_LISTS = ("nodelist", "exclude")
+# The directives that may have no value. An empty list of nodes or features means no condition.
+_MAY_BE_EMPTY = ("nodelist", "exclude", "constraint", "exclusive")
+_MEMORY_DIRECTIVES = ("mem", "mem-per-cpu", "mem-per-gpu")
 # The letters of Slurm's filename patterns for which `--log` has no field: the last digit of the array index, the
 # restart count, and Slurm's own unique id.
 _UNSUPPORTED_PATTERN_LETTERS = "brS"
@@ -123,7 +124,7 @@ class SbatchDirectives:
             if text not in DEFAULT_VALUES.get(name, ()):
                 self._refusals.append((name, f"--{name}", REFUSAL_BY_DIRECTIVE[name]))
             return
-        if not text and name not in _NODE_LISTS:
+        if not text and name not in _MAY_BE_EMPTY:
             raise ValueError(f"{option} has no value")
         try:
             value = PARSER_BY_DIRECTIVE[name](text)
@@ -136,9 +137,6 @@ class SbatchDirectives:
                 refusal = Refusal("say it with --resource or --require", ("resources", "require"))
                 self._refusals.append((name, f"--gres={','.join(value.other_resources)}", refusal))
             value = value.number
-        elif name.startswith("mem") and not value:
-            refusal = Refusal("name an amount with --memory", ("memory",))
-            self._refusals.append((name, f"{option}=0, all memory of a node", refusal))
         self.values[name] = value
 
     def check_obeyed(self, options: JobOptions) -> None:
@@ -147,6 +145,21 @@ class SbatchDirectives:
             if all(getattr(options, field) is None for field in refusal.replaced_by):
                 hint = f"{refusal.advice}, {'or' if refusal.replaced_by else 'and'} remove the directive"
                 self.refuse(name, f"shoal cannot obey {words}", hint)
+
+    def whole_node_directives(self, options: JobOptions) -> list[str]:
+        """Returns the directives that ask for a whole node. `--cpus` or `--memory` replaces them."""
+        names = ["exclusive"] if "exclusive" in self.values and options.cpus is None else []
+        return names + [name for name in _MEMORY_DIRECTIVES if self.values.get(name) == 0 and options.memory is None]
+
+    def whole_core_directives(self, options: JobOptions) -> list[str]:
+        """Returns the directives that make each CPU a whole core. `--cpus` replaces them."""
+        get = self.values.get
+        applies = {
+            "hint": get("hint"),
+            "threads-per-core": get("threads-per-core") == 1,
+            "ntasks-per-core": get("ntasks-per-core") == 1 and get("cpus-per-task", 1) == 1,
+        }
+        return [name for name in applies if applies[name] and options.cpus is None]
 
     @property
     def nodes(self) -> int:
@@ -202,6 +215,9 @@ def _split_options(text: str) -> Iterator[tuple[str, str]]:
     words.reverse()  # so that `pop` takes the next word
     while words:
         word = words.pop()
+        if re.match(f"-[{SWITCH_LETTERS}][A-Za-z]", word):
+            word, rest = word[:2], word[2:]
+            words.append(f"-{rest}")
         # Split `--time=30` or `-t30` into the option and its attached value.
         match = re.fullmatch(r"(--[A-Za-z][\w-]*(?==|$)|-[A-Za-z])=?(.*)", word)
         if match is None:

@@ -20,10 +20,8 @@ class Refusal(NamedTuple):
 
 # The directives that decide where, when, whether or with what a job runs, but that shoal cannot obey.
 REFUSAL_BY_DIRECTIVE = {
-    "constraint": Refusal("say it with --require", ("require", "node")),
     "nodefile": Refusal("name the nodes with --on or --require", ("require", "node")),
     "licenses": Refusal("say it with --resource", ("resources",)),
-    "exclusive": Refusal("ask for all CPUs of a node with --cpus", ("cpus",)),
     "gpus-per-socket": Refusal("ask for the GPUs with --gpus", ("gpus",)),
     "tres-per-task": Refusal("ask for the amounts with --gpus and --cpus", ("gpus", "cpus")),
     **dict.fromkeys(("begin", "hold"), Refusal("submit the job when it may start")),
@@ -37,16 +35,16 @@ REFUSAL_BY_DIRECTIVE = {
     **dict.fromkeys(("container", "container-image", "environment"), Refusal("start the container in the script")),
 }
 # The values with which a refused directive asks for what shoal does anyway.
-DEFAULT_VALUES: dict[str, tuple[str, ...]] = {"begin": ("now",), "input": ("none", "/dev/null"), "constraint": ("",)}
+DEFAULT_VALUES: dict[str, tuple[str, ...]] = {"begin": ("now",), "input": ("none", "/dev/null")}
 # Directives for accounting, mail, priorities and tuning, which mean nothing without Slurm.
 IGNORED_DIRECTIVES = (
     "account", "acctg-freq", "batch", "bb", "bbf", "cluster-constraint", "clusters", "comment", "contiguous",
     "core-spec", "cores-per-socket", "cpu-bind", "cpu-freq", "delay-boot", "distribution", "extra", "extra-node-info",
-    "get-user-env", "gpu-bind", "gpu-freq", "gres-flags", "hint", "ignore-pbs", "kill-on-invalid-dep", "mail-type",
-    "mail-user", "mcs-label", "mem-bind", "network", "nice", "no-kill", "ntasks-per-core", "ntasks-per-socket",
+    "get-user-env", "gpu-bind", "gpu-freq", "gres-flags", "ignore-pbs", "kill-on-invalid-dep", "mail-type",
+    "mail-user", "mcs-label", "mem-bind", "network", "nice", "no-kill", "ntasks-per-socket",
     "overcommit", "oversubscribe", "parsable", "partition", "power", "prefer", "priority", "profile", "propagate",
     "qos", "quiet", "reboot", "reservation", "sockets-per-node", "spread-job", "switches", "thread-spec",
-    "threads-per-core", "time-min", "tmp", "tres-bind", "use-min-nodes", "verbose", "wait-all-nodes", "wckey",
+    "time-min", "tmp", "tres-bind", "use-min-nodes", "verbose", "wait-all-nodes", "wckey",
 )  # fmt: skip
 _DECISIVE_DIRECTIVES = (*PARSER_BY_DIRECTIVE, *REFUSAL_BY_DIRECTIVE, "requeue", "no-requeue")
 _LONG_NAME_BY_LETTER = {
@@ -54,7 +52,12 @@ _LONG_NAME_BY_LETTER = {
     "F": "nodefile", "G": "gpus", "H": "hold", "i": "input", "J": "job-name", "L": "licenses", "n": "ntasks",
     "N": "nodes", "o": "output", "t": "time", "w": "nodelist", "W": "wait", "x": "exclude",
 }  # fmt: skip
-_LONG_NAME_BY_OLD_NAME = {"tasks-per-node": "ntasks-per-node", "workdir": "chdir"}
+# The letters of the options that take no value. They can be joined with the next option, as in `-vN1`.
+SWITCH_LETTERS = "HOQWsv"
+_LONG_NAME_BY_SPELLING = {name: name for name in _DECISIVE_DIRECTIVES} | {
+    "tasks-per-node": "ntasks-per-node",
+    "workdir": "chdir",
+}
 # Minimum similarity at which an unknown option counts as a typo. One wrong letter in a name of four scores 0.75.
 _MIN_TYPO_SIMILARITY = 0.75
 
@@ -68,15 +71,14 @@ def directive_name(option: str) -> str | None:
     if not option.startswith("--"):
         return _LONG_NAME_BY_LETTER.get(option[1])
     name = option[2:].replace("_", "-")
-    name = _LONG_NAME_BY_OLD_NAME.get(name, name)
-    if name in _DECISIVE_DIRECTIVES:
-        return name
+    if name in _LONG_NAME_BY_SPELLING:
+        return _LONG_NAME_BY_SPELLING[name]
     if name in IGNORED_DIRECTIVES:
         return None
 
-    completions = sorted((each for each in _DECISIVE_DIRECTIVES if each.startswith(name)), key=len)
+    completions = sorted((each for each in _LONG_NAME_BY_SPELLING if each.startswith(name)), key=len)
     if len(completions) == 1:
-        return completions[0]
+        return _LONG_NAME_BY_SPELLING[completions[0]]
     if completions:
         raise ValueError(f"{option} is ambiguous; write --{' or --'.join(completions)}")
     if any(each.startswith(name) for each in IGNORED_DIRECTIVES):

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ...queue.batch import parse_job_id, split_array_ranges_and_limit
+from .constraint import parse_constraint
 
 _TIME_PATTERN = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
 _SIZE_PATTERN = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
@@ -21,6 +22,7 @@ _SIGNAL_PATTERN = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5
 # Seconds before the time limit at which `--signal` is sent, if the directive gives no time.
 _DEFAULT_SIGNAL_LEAD_SECONDS = 60
 _HOST_PATTERN = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
+_ONE_THREAD_HINTS = ("nomultithread", "compute_bound", "memory_bound")
 _MAX_HOSTS = 10_000
 _MAX_HOST_CHARACTERS = 255
 
@@ -136,6 +138,14 @@ def _parse_open_mode(text: str) -> str:
     raise ValueError("append or truncate")
 
 
+def _parse_hint(text: str) -> bool:
+    """Returns True if the hint asks for one thread on each core."""
+    hints = set(text.lower().split(","))
+    if not hints <= {"multithread", *_ONE_THREAD_HINTS}:
+        raise ValueError(f"{', '.join(_ONE_THREAD_HINTS)} or multithread")
+    return "multithread" not in hints
+
+
 def _parse_log_file(text: str) -> str:
     return "/dev/null" if text.lower() == "none" else text
 
@@ -184,6 +194,10 @@ PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
         ("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "mincpus"),
         _parse_positive_count,
     ),
+    **dict.fromkeys(("threads-per-core", "ntasks-per-core"), _parse_positive_count),
+    "hint": _parse_hint,
+    "exclusive": lambda _: True,  # even with `=user`, which lets only the same user's jobs share the node
+    "constraint": lambda text: parse_constraint(text) if text else None,
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), parse_mebibytes),
     **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _parse_gpus),
     **dict.fromkeys(("job-name", "chdir"), str),

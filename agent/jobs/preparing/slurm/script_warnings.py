@@ -1,6 +1,7 @@
 """Finds the Slurm features in a script that shoal cannot emulate, so that `submit` warns before the job is queued.
 
-It matches lines against regular expressions, and does not parse shell syntax. It can be wrong, so it only warns.
+It matches lines against regular expressions, and does not parse shell syntax. It can be wrong, so it only warns,
+except of an `srun` that is sure to fail.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import os
 import re
 from collections.abc import Collection, Iterator
 
-from .shell import SEVERAL_TASKS_ADVICE, SHARED_GPUS_PROBLEM, SRUN_SWITCHES, UNSUPPORTED_SRUN_OPTIONS
+from .shell import MASTER_ADDR_ADVICE
+from .steps import JobShape, lines_sure_to_call_srun, srun_problem
 
 # Of the files that a script refers to, at most this many are checked, and at most this many bytes of each.
 _MAX_FILES, _MAX_FILE_BYTES = 20, 1 << 18
@@ -27,26 +29,11 @@ _PROGRAM_VARIABLE_READ = re.compile(
 _VARIABLE_ASSIGNMENT = re.compile(r"\b(SLURMD?_\w+)=")
 _EXPORT_COMMAND = re.compile(r"\bexport\s[^;&|\n]*")
 _SRUN_CALL = re.compile(r"(?<![\w.$-])srun(?=[\s\"'])")
-# Matches `srun` after a path or a wrapper such as `timeout`. Those run a program, and cannot call a shell function.
-_WRAPPED_SRUN = re.compile(
-    r"(/(?:s?bin/time|(?=srun))|\b(?:timeout|nohup|env|exec|command(?! -[vV])|nice|stdbuf|setsid|xargs|parallel|taskset"
-    r"|sh -c)\s)[^;&|]*?srun\s"
-)
 _NON_BASH_COMMAND = re.compile(r"\b(?:sh|dash|zsh|ksh)\s+-\w*c\s+'[^']*")
-# The regular expression for srun's options that take no value.
-_SWITCH = SRUN_SWITCHES.replace("*", r"\S*")
-# Matches `srun`, and captures all its options up to the command, with their values.
-_SRUN_OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
-_NTASKS_OPTION = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
-_UNSUPPORTED_OPTION = re.compile(rf"\s({UNSUPPORTED_SRUN_OPTIONS})(?![\w-])")
-_NODE_CHOICE_OPTION = re.compile(r"\s(-w|--nodelist|-r|--relative)")
-# Matches the remainder of a background command, up to its `&`. An `&` in `&&` or in a redirection does not count.
-_IN_BACKGROUND = re.compile(r"""(?:"[^"]*"|'[^']*'|&&|[<>|]&|&>|;\s*[})]|[^;&"'])*+&""")
 # Matches `$(hostname)`, which gives a different name on each node of a job.
 _HOSTNAME_SUBSTITUTION = re.compile(r"(?:\$\(|`)\s*(?:/\S*/)?hostname\b")
 # Matches `echo` and `printf` commands. `$(hostname)` is harmless in them, because it is only printed.
 _PRINT_COMMAND = re.compile(r"\b(?:echo|printf)\s[^;&|]*")
-_MASTER_ADDR_ADVICE = "with --distributed, $MASTER_ADDR is the address of the first"
 # Slurm commands that shoal lacks, each with the advice that its warning gives.
 _COMMAND_ADVICE = {
     "sbatch": "use shoal submit",
@@ -77,29 +64,25 @@ def _code_lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def slurm_usage_warnings_for_shell_script(
-    text: str, exported: Collection[str], shell_only: Collection[str], directory: str | None, *, steps: tuple[int, int]
+    text: str, exported: Collection[str], shell_only: Collection[str], directory: str | None, job: JobShape
 ) -> dict[str, int]:
     """Returns warnings about the Slurm features in a shell script that shoal lacks, each with its first line number.
 
     shoal exports the Slurm variables in `exported`, and sets those in `shell_only` without exporting them. Other
-    scripts that the script refers to are read from `directory` and checked too, unless that is None. `steps` holds the
-    number of tasks that `srun` starts by default, and the number of copies of the job.
+    scripts that the script refers to are read from `directory` and checked too, unless that is None.
     """
-    default_tasks, copies = steps
     exported = {*exported, *_slurm_variables_exported_by_script(text)}
     defined = {*exported, *shell_only, *_VARIABLE_ASSIGNMENT.findall(text)}
-    code = "\n".join(line for _, line in _code_lines(text))
-    # A single `srun` in a script without loops runs only once.
-    is_only_step = len(_SRUN_CALL.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
 
     first_line_by_warning: dict[str, int] = {}
     checked_paths: set[str] = set()
     for line_number, line in _code_lines(text):
         warnings = _missing_slurm_variable_warnings(line, defined, exported, shell_only)
-        if copies > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
-            warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_MASTER_ADDR_ADVICE}")
+        if job.copies > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
+            warnings.append(f"each copy runs this script, so $(hostname) differs between them; {MASTER_ADDR_ADVICE}")
         warnings += (f"shoal has no {name}; {_COMMAND_ADVICE[name]}" for name in _SLURM_COMMAND.findall(line))
-        warnings += _srun_warnings(line, default_tasks, copies, is_only_step=is_only_step)
+        if problem := srun_problem(line, job):
+            warnings.append("; ".join(problem))
 
         # Check the scripts that this line refers to. Only bash and sourced scripts get the Slurm emulation.
         for shell_command, path in _referenced_scripts(line):
@@ -109,7 +92,7 @@ def slurm_usage_warnings_for_shell_script(
             inner_text = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
             has_bash_shebang = "bash" in inner_text.partition("\n")[0]
             if shell_command in (".", "source", "bash") or (not shell_command and has_bash_shebang):
-                inner_warnings = slurm_usage_warnings_for_shell_script(inner_text, exported, defined, None, steps=steps)
+                inner_warnings = slurm_usage_warnings_for_shell_script(inner_text, exported, defined, None, job)
             else:
                 inner_warnings = slurm_usage_warnings_for_program(inner_text, exported, shell_only)
             warnings += (f"{path}: {warning}" for warning in inner_warnings)
@@ -146,31 +129,12 @@ def _referenced_scripts(line: str) -> list[tuple[str, str]]:
     return _SCRIPT_PATH.findall(expanded)
 
 
-def _srun_warnings(line: str, default_tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
-    """Returns a warning if a line calls `srun` in a way that shoal's shell function cannot emulate.
-
-    `copies` is the job's number of copies. `is_only_step` is True if the script runs `srun` only once.
-    """
-    if wrapped := _WRAPPED_SRUN.search(line):
-        wrapper = "a path" if wrapped[1] == "/" else wrapped[1].strip()
-        return [f"srun is a function of the shell, and is not found behind {wrapper}; leave srun out"]
-    srun_call = _SRUN_OPTIONS.search(line)
-    if not srun_call:
-        return []
-    options = srun_call[1]
-    if unsupported := _UNSUPPORTED_OPTION.search(options):
-        return [f"shoal has no srun {unsupported[1]}, so it will fail the job"]
-    ntasks_option = _NTASKS_OPTION.search(options)
-    tasks = int(ntasks_option[1]) if ntasks_option else default_tasks
-    if tasks > copies:
-        return [f"srun of several tasks will fail the job; {SEVERAL_TASKS_ADVICE}"]
-    if copies > 1 and (node_option := _NODE_CHOICE_OPTION.search(options)):
-        return [f"each copy runs this script, so srun {node_option[1]} will fail the job; {_MASTER_ADDR_ADVICE}"]
-
-    wants_own_gpus = re.search(r"\s(--gres|--gpus|-G)", options) and "--overlap" not in options
-    if wants_own_gpus and not is_only_step and _IN_BACKGROUND.match(line, srun_call.end()):
-        return [f"the job may fail here: {SHARED_GPUS_PROBLEM}"]
-    return []
+def first_failing_srun(text: str, job: JobShape) -> tuple[int, str, str] | None:
+    """Returns the line number, problem and advice of the first `srun` that is sure to run and to fail, or None."""
+    for line_number, line in lines_sure_to_call_srun(_code_lines(text)):
+        if problem := srun_problem(line, job):
+            return line_number, *problem
+    return None
 
 
 def slurm_usage_warnings_for_program(

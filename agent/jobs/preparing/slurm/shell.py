@@ -54,7 +54,9 @@ fi
 # - A step that states its size, as with `-n1`, waits for its share of the CPUs. Each share is a lock directory, which
 #   the calling `srun` removes. A waiting step that gets SIGTERM sends the SIGURG itself, as shoal sees no step yet.
 #   A step whose lock cannot be written, as on a full disk, runs without it.
-# - A step sees all GPUs of the job. So two steps that both ask for GPUs must not run at once, or they would share one.
+# - A step that asks for GPUs waits for them in the same way, and sees only its own. It keeps no lock while it waits, or
+#   two steps could each hold what the other needs. If the script has chosen the GPUs itself, that choice stays.
+# - `srun -w NODE hostname` is how scripts find their first node. Each copy answers it from the job's list of nodes.
 # - After `scontrol requeue` of its own job, the script continues, because its trap may still wait for a checkpoint.
 _SHELL_FUNCTIONS = r"""
 srun() {
@@ -109,17 +111,77 @@ shoal_unlock() {
     while read -r shoal_name; do rmdir "$SHOAL_TMPDIR/$shoal_name"; done <"$SHOAL_TMPDIR/locks.$shoal_caller"
     rm "$SHOAL_TMPDIR/locks.$shoal_caller"
 }
-shoal_wait_for_cpus() {
-    trap 'kill -s URG $shoal_caller; exit 143' TERM
-    shoal_slot=1 shoal_has_waited=
+shoal_lock_cpus() {
+    shoal_lacks=CPUs shoal_slot=1
     until shoal_lock slot.$shoal_slot; do
         shoal_slot=$((shoal_slot + 1))
-        [ $((shoal_slot * shoal_cpus)) -le "$SLURM_CPUS_ON_NODE" ] && continue
-        [ -n "$shoal_has_waited" ] || echo "shoal: srun waits for free CPUs; with --overlap it would not" >&2
-        shoal_slot=1 shoal_has_waited=1
+        [ $((shoal_slot * shoal_cpus)) -le "$SLURM_CPUS_ON_NODE" ] || return
+    done
+}
+shoal_lock_gpus() {
+    shoal_lacks=GPUs shoal_rest=$shoal_job_gpus, shoal_rest_uuids=${SHOAL_GPU_UUIDS-},
+    shoal_ids= shoal_uuids= shoal_positions= shoal_count=0 shoal_is_short=
+    while [ -n "$shoal_rest" ] && [ $shoal_count -lt "$shoal_gpus" ]; do
+        if shoal_lock "gpu.${shoal_rest%%,*}"; then
+            shoal_ids=$shoal_ids,${shoal_rest%%,*} shoal_uuids=$shoal_uuids,${shoal_rest_uuids%%,*}
+            shoal_positions=$shoal_positions,$shoal_count shoal_count=$((shoal_count + 1))
+        else
+            shoal_is_short=1
+        fi
+        shoal_rest=${shoal_rest#*,} shoal_rest_uuids=${shoal_rest_uuids#*,}
+    done
+    [ -z "$shoal_is_short" ] || [ $shoal_count = "$shoal_gpus" ] || return
+    [ "${shoal_ids#,}" = "$shoal_job_gpus" ] || shoal_select_gpus
+}
+shoal_export() {
+    export "$1=$2" "APPTAINERENV_$1=$2"
+}
+shoal_select_gpus() {
+    if [ -n "${CUDA_VISIBLE_DEVICES-}" ]; then
+        shoal_export CUDA_VISIBLE_DEVICES "${shoal_ids#,}"
+    elif [ -n "${ROCR_VISIBLE_DEVICES-}" ]; then
+        shoal_export ROCR_VISIBLE_DEVICES "${shoal_ids#,}"
+        shoal_export HIP_VISIBLE_DEVICES "${shoal_positions#,}"
+    else
+        shoal_export ZE_AFFINITY_MASK "${shoal_ids#,}"
+    fi
+    shoal_export GGML_VK_VISIBLE_DEVICES ""
+    shoal_export OLLAMA_VULKAN 0
+    [ -z "${SHOAL_GPU_UUIDS-}" ] || SHOAL_GPU_UUIDS=${shoal_uuids#,}
+    [ -z "${PET_NPROC_PER_NODE-}" ] || PET_NPROC_PER_NODE=$shoal_count
+}
+shoal_lock_share() {
+    [ -z "$shoal_has_size" ] || shoal_lock_cpus || return
+    [ -z "$shoal_job_gpus" ] || [ "$shoal_gpus" = 0 ] || shoal_lock_gpus
+}
+shoal_wait_for_share() {
+    trap 'kill -s URG $shoal_caller; exit 143' TERM
+    shoal_has_waited=
+    until shoal_lock_share; do
+        shoal_unlock
+        [ -n "$shoal_has_waited" ] || echo "shoal: srun waits for free $shoal_lacks; with --overlap it would not" >&2
+        shoal_has_waited=1
         sleep 1
     done
     trap - TERM
+}
+shoal_print_host() {
+    shoal_names=$SHOAL_HOSTS, shoal_addresses=${SHOAL_ADDRESSES-}, shoal_rank=0
+    while [ -n "$shoal_names" ]; do
+        shoal_name=${shoal_names%%,*}
+        case ${shoal_choice-}:$shoal_node in
+            :|-r:$shoal_rank|--relative:$shoal_rank|*:"$shoal_name"|*:"${shoal_name%%.*}")
+                case $1 in
+                    -[iI]|--ip*|--all-ip*) echo "${shoal_addresses%%,*}" ;;
+                    -s|--short) echo "${shoal_name%%.*}" ;;
+                    ""|-f|--fqdn|--long) echo "$shoal_name" ;;
+                    *) shoal_refuse "srun cannot run hostname $1 on another node" ;;
+                esac
+                return ;;
+        esac
+        shoal_names=${shoal_names#*,} shoal_addresses=${shoal_addresses#*,} shoal_rank=$((shoal_rank + 1))
+    done
+    shoal_refuse "srun $shoal_choice: $shoal_node is not one node of this job"
 }
 shoal_refuse() {
     echo "shoal: $*" >&2
@@ -127,7 +189,8 @@ shoal_refuse() {
     exit 2
 }
 shoal_step() {
-    shoal_wants_gpus= shoal_has_size= shoal_cpus=${SLURM_CPUS_PER_TASK:-1} shoal_overlaps=${SHOAL_STEP-}
+    shoal_gpus=$shoal_task_gpus shoal_step_gpus= shoal_node= shoal_has_size=
+    shoal_cpus=${SLURM_CPUS_PER_TASK:-1} shoal_overlaps=${SHOAL_STEP-}
     while :; do
         shoal_option=${1-} shoal_value=
         case $shoal_option in
@@ -142,15 +205,20 @@ shoal_step() {
         case $shoal_option in
             -n|--ntasks) shoal_tasks=$shoal_value shoal_has_size=1 ;;
             -N|--nodes) shoal_nodes=${shoal_value%%-*} ;;
-            --ntasks-per-node|--tasks-per-node) shoal_each=$shoal_value ;;
-            -G|--gpus|--gpus-per-*) [ "${shoal_value##*:}" = 0 ] || shoal_wants_gpus=1 ;;
-            --gres) case $shoal_value in gpu*:0) ;; *gpu*) shoal_wants_gpus=1 ;; esac ;;
+            --ntasks-per-n*|--task|--tasks*) shoal_each=$shoal_value ;;
+            -G|--gpus) shoal_step_gpus=${shoal_value##*:} ;;
+            --gpus-per-*) shoal_gpus=${shoal_value##*:} ;;
+            --gres)
+                case ,$shoal_value in *,gpu*|*,gres?gpu*)
+                    shoal_value=${shoal_value#*gpu}
+                    shoal_value=${shoal_value%%,*}
+                    case ${shoal_value##*:} in ""|*[!0-9]*) shoal_gpus=1 ;; *) shoal_gpus=${shoal_value##*:} ;; esac ;;
+                ,none) shoal_gpus=0 ;;
+                esac ;;
             -c|--cpus-per-task) shoal_cpus=$shoal_value shoal_has_size=1 ;;
             --exact|--exclusive) shoal_has_size=1 ;;
             --overlap) shoal_overlaps=1 ;;
-            -w|--nodelist|-r|--relative)
-                [ "$SLURM_NNODES" = 1 ] ||
-                    shoal_refuse "each copy runs this script, so srun $shoal_option cannot choose a node" ;;
+            -w|--nodelist|-r|--relative) shoal_node=$shoal_value shoal_choice=$shoal_option ;;
             -D|--chdir) cd "$shoal_value" || exit ;;
             -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" || exit ;;
             -o|--output|-e|--error)
@@ -170,11 +238,17 @@ shoal_step() {
     done
     [ $# -gt 0 ] || shoal_refuse "srun got no command"
     shoal_tasks=${shoal_tasks:-$((shoal_each * shoal_nodes))}
-    [ "$shoal_tasks" -le "$SLURM_NNODES" ] || shoal_refuse "srun would start $shoal_tasks tasks of $1. @SEVERAL@"
-    if [ -z "$shoal_overlaps" ]; then
-        [ -z "$shoal_has_size" ] || shoal_wait_for_cpus
-        [ -z "$shoal_wants_gpus" ] || shoal_lock gpus || shoal_refuse "@SHARED_GPUS@"
+    [ "$shoal_tasks" -le "$SLURM_NNODES" ] || shoal_refuse "srun would start $shoal_tasks tasks of $1; @SEVERAL@"
+    if [ "$SLURM_NNODES" != 1 ]; then
+        if [ "${1##*/}" = hostname ] && { [ -n "$shoal_node" ] || [ "$shoal_tasks" = 1 ]; }; then
+            shoal_print_host "${2-}"
+            exit
+        fi
+        [ -z "$shoal_node" ] || shoal_refuse "each copy runs this script, so srun $shoal_choice cannot choose a node"
     fi
+    [ -z "$shoal_step_gpus" ] || shoal_gpus=$(((shoal_step_gpus + shoal_tasks - 1) / shoal_tasks))
+    [ -z "$shoal_job_gpus" ] || [ "$shoal_job_gpus" = "@SELECTED_GPUS@" ] || shoal_gpus=0
+    [ -n "$shoal_overlaps" ] || shoal_wait_for_share
     export SHOAL_STEP=1
     exec "$@"
 }
@@ -203,9 +277,12 @@ SRUN_SWITCHES = (
 )
 # Options of srun that shoal refuses, because ignoring them would run something else. `--environment` names a container.
 UNSUPPORTED_SRUN_OPTIONS = "--multi-prog|--container|--container-image|--environment"
-SHARED_GPUS_PROBLEM = "two srun with GPUs cannot run at once; for one GPU each, submit an --array"
+# A shell expression for the GPUs that programs see, whichever their vendor. The mask 9999 hides all GPUs of Intel.
+_SELECTED_GPUS = "${CUDA_VISIBLE_DEVICES:-${ROCR_VISIBLE_DEVICES:-${ZE_AFFINITY_MASK-}}}"
+_NO_INTEL_GPU = 9999
+MASTER_ADDR_ADVICE = "with --distributed, $MASTER_ADDR is the address of the first"
 SEVERAL_TASKS_ADVICE = (
-    "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
+    "shoal starts one task on a node. For MPI, use mpirun; for one process a GPU, torchrun with --ntasks=1; "
     "for several nodes, add --copies N --distributed to shoal submit"
 )
 
@@ -226,12 +303,16 @@ def slurm_emulation_shell_code(variables: Mapping[str, str], directives: SbatchD
     # Unset the restart count in the first attempt, because scripts resume from a checkpoint if it is set.
     assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'
     assignments += f"shoal_tasks={directives.values.get('ntasks', '')} shoal_nodes={directives.nodes}"
-    assignments += f" shoal_each={directives.tasks_per_node(gpus)}"
+    tasks = directives.tasks_per_node(gpus)
+    # A step inherits `--gpus-per-task`. With a single task, that is all GPUs, for which steps need not take turns.
+    task_gpus = max(1, gpus // tasks) if directives.values.get("gpus-per-task") and tasks > 1 else 0
+    assignments += f" shoal_each={tasks} shoal_task_gpus={task_gpus} shoal_job_gpus={_SELECTED_GPUS}\n"
+    assignments += f'[ "$shoal_job_gpus" != {_NO_INTEL_GPU} ] || shoal_job_gpus='
     texts = {
         "SWITCHES": SRUN_SWITCHES,
         "REFUSED": UNSUPPORTED_SRUN_OPTIONS,
         "SEVERAL": SEVERAL_TASKS_ADVICE,
-        "SHARED_GPUS": SHARED_GPUS_PROBLEM,
+        "SELECTED_GPUS": _SELECTED_GPUS,
         "REQUEUED": REQUEUE_MARKER_FILE,
     }
     return _SHELL_SETUP_CODE + assignments + re.sub("@([A-Z_]+)@", lambda name: texts[name[1]], _SHELL_FUNCTIONS)

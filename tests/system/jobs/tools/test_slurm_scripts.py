@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from shoal.agent import NotReserved
 
 # Says that it has got SIGUSR1, or ends when the script has got it.
 LISTENER = """
@@ -76,6 +77,21 @@ def test_slurm_warning_signal_does_not_kill_a_program_that_handles_only_sigterm(
         user.run(f"shoal wait --job {job}", fails=state != "done")
         (task,) = user.tasks(job)
         assert (task["state"], said in user.read(f"{task['job_number']}.out")[0]) == (state, True), line
+
+
+def test_exclusive_script_waits_for_its_whole_node_and_is_told_the_size(user):
+    steps = "echo $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE >size; until [ -e end ]; do sleep 0.1; done"
+    user.write("job.sh", f"#!/bin/bash\n#SBATCH --exclusive --mem=0 -C gpu -w away -G 1\n{steps}")
+    with user.lab.home.client() as agent:
+        with agent.reserve(node="away", memory="1GiB"):
+            job = user.run("shoal submit job.sh")[0].strip()
+            user.eventually(lambda: "whole node" in user.tasks(job)[0]["reason"], "the reason for the wait")
+        user.eventually(lambda: any(user.read("size")), "the start of the job")
+        (claim,) = user.lab.claims()
+        assert user.read("size") == [f"{claim['cpus']} 1\n"]
+        with pytest.raises(NotReserved):
+            agent.reserve(node="away", gpus=1).__enter__()
+    user.run(f"touch end; shoal wait --job {job}")
 
 
 def test_a_script_that_requeues_itself_saves_and_runs_again(user):

@@ -76,6 +76,23 @@ def test_copies_without_cpus_divide_the_cores_of_their_node(spec, grant, monkeyp
     assert variables.get(b"OMP_NUM_THREADS") == threads
 
 
+@pytest.mark.parametrize(
+    ("gpus", "is_distributed", "inherited", "threads"),
+    [
+        (4, True, None, b"2"),
+        (16, True, None, b"1"),
+        (0, True, None, b"8"),
+        (4, False, None, b"8"),
+        (4, True, b"5", b"5"),
+    ],
+)
+def test_ranks_of_a_distributed_copy_share_its_threads(spec, grant, gpus, is_distributed, inherited, threads):
+    claims = [claim | {"gpus": [*range(gpus)], "env": {"OMP_NUM_THREADS": "8"}} for claim in grant("a")["claims"]]
+    variables = {b"OMP_NUM_THREADS": inherited} if inherited else {}
+    launch = spec.replace(is_distributed=is_distributed, variables=variables).build_launch(claims, 0, "secret")
+    assert launch.build_environment(variables)[b"OMP_NUM_THREADS"] == threads
+
+
 def test_a_claim_stands_for_its_node_in_a_list_of_nodes():
     claim = Claim(claim_id="c", node_id="0123abcd", name="alpha")
     for keywords in ({"avoid": [claim]}, {"avoid": claim}, {"options": {"avoid": [claim]}}):

@@ -24,8 +24,9 @@ SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho d
 class Cluster:
     def members(self, *_requirement, **_options):
         gpus = [DeviceGroup(kind="gpu", count=1, model=model) for model in ("a100", "rtx-2080-ti", "rtx-3090")]
+        have = NodeCapabilities(devices=gpus)
         return [
-            SimpleNamespace(name=name, only_for=None, node_id="", capabilities=NodeCapabilities(devices=gpus))
+            SimpleNamespace(name=name, only_for=None, node_id="", capabilities=have, get=have.labels.get)
             for name in ("gpu01", "gpu02", "login")
         ]
 
@@ -49,6 +50,7 @@ def read(tmp_path, monkeypatch):
             load_job_script("job.sh"),
         )
         options = script.apply_directives(build_job_options(options).replace(each_line=options.each_line and ["a"]))
+        options = script.apply_constraint(Cluster(), options)
         options = script.apply_gpu_type(Cluster(), script.apply_nodelist_and_exclude(Cluster(), options))
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
@@ -102,6 +104,18 @@ def script(*directives):
         ("--nodelist=gpu[01-02]", {"node": None, "require": 'node.name in ("gpu01", "gpu02")'}),
         ("--nodelist= --exclude=", {"node": None, "require": None, "avoid": ()}),
         ("--exclude=gpu[0-1][1-2]", {"avoid": ["gpu01", "gpu02"]}),
+        ("--tasks=3", {"cpus": "3"}),
+        ("--task 3 --work=/data --cpus-per-t=2", {"cpus": "6"}),
+        ("-vsc2 -Ot 5", {"cpus": "2", "time": 300}),
+        ("--exclusive -c 4", {"whole_node": True, "whole_cores": False, "cpus": "4"}),
+        ("--exclusive=user --mem=4G", {"whole_node": True, "memory": "4096MiB"}),
+        ("--mem=0", {"whole_node": True, "memory": None}),
+        ("--mem-per-cpu=0G", {"whole_node": True, "memory": None}),
+        ("-n 8 --hint=nomultithread --mem-per-cpu=1", {"whole_cores": True, "cpus": "8", "memory": "8MiB"}),
+        ("--threads-per-core=1", {"whole_cores": True, "whole_node": False}),
+        ("--ntasks-per-core=1", {"whole_cores": True}),
+        ("--hint=multithread --threads-per-core=2", {"whole_cores": False}),
+        ("--constraint=", {"require": None}),
         ("-p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
     ],
 )
@@ -124,6 +138,22 @@ def test_command_line_flags_override_directives_and_the_values_derived_from_them
     assert (batch.after, batch.after_any) == (["9"], ())
     exported = {name: value for name, value in batch.spec.variables.items() if name.startswith(b"SLURM")}
     assert exported == {b"SLURM_SUBMIT_DIR": b"/data", b"SLURM_CPUS_PER_TASK": b"8"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "whole"),
+    [("--cpus 8", (True, False)), ("--memory 8GiB", (True, True)), ("--cpus 8 --memory 8GiB", (False, False))],
+)
+def test_amount_on_the_command_line_replaces_a_whole_node_or_whole_cores(read, flags, whole):
+    options = read(script("--exclusive --mem=0 --hint=nomultithread"), *flags.split())[0]
+    assert (options.whole_node, options.whole_cores) == whole
+
+
+def test_worker_gets_neither_a_whole_node_nor_whole_cores(read):
+    with pytest.raises(UsageError, match=r"^line 2 of job\.sh: --exclusive asks for a whole node"):
+        read(script("--exclusive"), "--publish", "web")
+    options, _, (warning,) = read(script("--hint=nomultithread"), "--publish", "web")
+    assert (options.whole_cores, "--hint is ignored" in warning) == (False, True)
 
 
 def test_depend_and_chdir_directives_set_dependencies_and_working_directory(read):
@@ -151,7 +181,8 @@ def test_service_of_an_earlier_release_keeps_its_directory():
         "--array=0-999999999", "-d singleton", "-d afternotok:3", "-d afterok:1?afterok:2", "-d afterok:$JOB",
         "-J 'open", "-J two words", "\u2013mem=4G", "time=30", "--exclude=gpu01,gpu[02", "--signal=NOPE",
         "--exclude=n[1-99999999999999999999]", "-x n[1-9999]" + "[1-1]" * 300, "--open-mode=new", "--ntasks-per-gpu=0",
-        "-N 1 -n 8 --ntasks-per-node=4",
+        "-N 1 -n 8 --ntasks-per-node=4", "--hint=fast", "-C 'a&'", "-C (a|b", "-C [a|b)", "-C 'a b'", "-C a*",
+        "-C " + "(" * 5000,
     ],
 )  # fmt: skip
 def test_invalid_directive_is_rejected_with_its_line_number(read, line):
@@ -189,10 +220,8 @@ def test_bookkeeping_and_the_options_of_plugins_are_ignored(read):
     [
         ("-C avx512", "--constraint", "--require avx512"),
         ("--const=avx512", "--constraint", "--on gpu01"),
-        ("--exclusive", "--exclusive", "--cpus 32"),
         ("-L matlab:1", "--licenses", "--resource matlab=1"),
         ("--gres=gpu:1,scratch:10G", "scratch:10G", "--resource scratch=10"),
-        ("--mem=0", "--mem=0", "--memory 64GiB"),
         ("--tres-per-task=gres/gpu:1", "--tres-per-task", "--gpus 1"),
         ("--gres=gpu:h100:1", "h100", "--require gpu_name=*A100*"),
         ("--gres=gpu:h100:1", "h100", "--gpus 0"),
@@ -289,22 +318,18 @@ def test_requeue_directive_retries_lost_tasks_but_not_failed_or_timed_out_tasks(
         ("command -v srun && echo 'sbatch is there' # $SLURM_X; sbatch it", None),
         ("srun -u python -n 4 --environment x", None),
         ("sh -c 'rm -rf $SLURM_TMPDIR/*'", None),
-        ("srun -u -n 4 train", "several tasks"),
-        ("srun -c 2 --environment=image train", "no srun --environment"),
+        ("true && srun -u -n 4 train", "several tasks"),
         ("seff $SLURM_JOB_ID", "no seff"),
         ("scontrol show job $SLURM_JOB_ID", "shoal jobs"),
         ("sh -e bashful.sh", "bashful.sh: SLURM_JOB_ID will not be set"),
         ('"${SLURM_SUBMIT_DIR}"/inner.sh', "inner.sh: SLURM_JOB_ID will not be set"),
         ("bash limited.sh", "limited.sh: srun is a function"),
         ("echo $SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_ID will be empty"),
-        ("timeout 1h \\\n  srun train", "behind timeout"),
-        ("exec srun train", "behind exec"),
-        ("/usr/bin/srun train", "behind a path"),
         ("srun sh -c 'rm -rf s/$SLURM_JOB_ID'", "add: export SLURM_JOB_ID"),
         ("export RUN=$SLURM_JOB_ID; python train.py", "train.py: SLURM_JOB_ID will not be set"),
         ("sh inner.sh", "inner.sh: SLURM_JOB_ID will not be set"),
         ("trap 'scontrol requeue $SLURM_JOB_ID' USR1", "--retries"),
-        ("srun --gpus=1 a & srun --gpus=1 b &", "cannot run at once"),
+        ("srun --gpus=1 a & srun --gpus=1 b &", None),
     ],
 )
 def test_use_of_slurm_variables_or_srun_outside_the_script_shell_gets_a_warning(read, tmp_path, line, word):
@@ -316,12 +341,55 @@ def test_use_of_slurm_variables_or_srun_outside_the_script_shell_gets_a_warning(
     assert [word in each and each.startswith("line 3 ") for each in warnings] == ([True] if word else [])
 
 
-def test_non_shell_script_or_srun_with_several_tasks_gets_a_warning(read):
+def test_non_shell_script_that_uses_slurm_gets_a_warning(read):
     program = "#!/usr/bin/env python3\n#SBATCH -c 1\nos.system('srun train ' + os.environ['SLURM_JOB_ID'])\n"
     _, batch, warnings = read(program)
     assert (batch.script, len(warnings)) == (program.encode(), 2)
-    assert "several tasks" in read(script("-n 4") + "srun train")[2][0]
-    assert read(script("-n 4") + "srun -n 1 train")[2] == []
+
+
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        ("srun train", "several tasks"),
+        ("cd data || exit 1\nif true; then\necho 'if'\nfi\nA=1 time srun -u train", "several tasks"),
+        ("for seed in 1 2; do\n  srun -n $SLURM_NTASKS train", "several tasks"),
+        ("EXE=./train\nsrun $EXE", "several tasks"),
+        ("cat <<END\nsrun a\nEND\nloss=$(srun train)", "several tasks"),
+        ("srun -n1 --environment=image train", "no srun --environment"),
+        ("timeout 1h srun -n1 train", "behind timeout"),
+        ("exec srun -n1 train", "behind exec"),
+        ("/usr/bin/srun -n1 train", "behind a path"),
+    ],
+)
+def test_srun_that_is_sure_to_fail_is_refused_with_its_line(read, body, problem):
+    with pytest.raises(UsageError, match=rf"^line {3 + body.count('\n')} of job\.sh: .*{problem}"):
+        read(script("-n 4") + body)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        'if [ "$SLURM_NNODES" -gt 1 ]; then\n  srun train\nelse\n  train\nfi',
+        "case $1 in\nmpi)\n  srun train ;;\nesac",
+        "launch() {\n  srun train\n}",
+        '[ "$1" = mpi ] &&\n  srun train',
+        "cat >next.sh <<-'END'\nsrun train\nEND",
+        'echo "usage:\nsrun train\n"',
+        "train\nexit 0\nsrun train",
+        'ARGS="-n 1"\nsrun $ARGS train',
+        'srun() { "$@"; }\nsrun train',
+    ],
+)
+def test_failing_srun_that_the_script_may_not_reach_gets_only_a_warning(read, body):
+    assert ["several tasks" in warning for warning in read(script("-n 4") + body)[2]] == [True]
+
+
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [("-n 4", "srun -n 1 train"), ("-n 4", 'srun -n "$N" train'), ("--tasks=4", "srun --ntasks-per-node=1 train")],
+)
+def test_srun_that_may_start_a_single_task_is_accepted(read, line, body):
+    assert read(script(line) + body)[2] == []
 
 
 @pytest.mark.parametrize("first", ["/bin/bash", "/bin/bash -l", "/usr/bin/env -S bash -o pipefail"])

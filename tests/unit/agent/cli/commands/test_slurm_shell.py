@@ -22,7 +22,8 @@ def run(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def run(directives, body, tasks=None, task=0, flags="-eu", **variables):
-        (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
+        # After a command that may end the script, `submit` leaves a failing srun to the shell.
+        (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n: || exit; {body}\n")
         options, script = parse_job_command_line(submit.parser("submit"), ["job.sh"]), load_job_script("job.sh")
         options = script.apply_directives(build_job_options(options).replace(copies=1))
         spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables=NUMBER, request={}, name=options.name or "")
@@ -183,18 +184,71 @@ def test_no_later_step_of_a_stopped_script_succeeds(run):
     assert run("-c 1", f"{STOPPED.format(0)}; srun echo evaluated && echo removed")[1] == ["evaluated"]
 
 
-def test_steps_with_gpus_run_one_after_the_other_but_not_at_once(run):
-    assert run("-G 2", "srun -G1 echo a; srun --gres=gpu:1 echo b & wait; srun -G1 echo c")[:2] == (0, ["a", "b", "c"])
-    body = """mkfifo begun end; trap 'echo >end' EXIT
-        srun --gpus=1 sh -c 'echo >begun; read -r _ <end' &
-        read -r _ <begun; srun --overlap -G1 echo watched; srun --gpus=1 echo shared"""
-    code, lines, err = run("-G 2", body)
-    assert (code, lines, "--array" in err) == (2, ["watched"], True)
+# Two steps that print a variable while both run.
+TOGETHER = """mkfifo begun end
+    srun {0} sh -c 'echo {1}; echo >begun; read -r _ <end' &
+    read -r _ <begun; srun {0} sh -c 'echo {1}'; echo >end; wait"""
+NVIDIA = {"CUDA_VISIBLE_DEVICES": "2,3,5,7", "SHOAL_GPU_UUIDS": "a,b,c,d", "ZE_AFFINITY_MASK": "9999"}
 
 
-def test_srun_cannot_choose_among_the_nodes_of_copies(run):
+@pytest.mark.parametrize(
+    ("directives", "options", "seen"),
+    [
+        ("-n 4 --gpus-per-task=1", "-n1 --exact", ["2 a", "3 b"]),
+        ("-n 2 --gpus-per-task=2", "-n1", ["2,3 a,b", "5,7 c,d"]),
+        ("-G 4", "--gpus 2", ["2,3 a,b", "5,7 c,d"]),
+        ("-G 4", "--gres=gpu:a100", ["2 a", "3 b"]),
+        ("-G 4", "--gres=scratch:1,gpu:a100:2", ["2,3 a,b", "5,7 c,d"]),
+        ("-G 4", "--overlap -G1", ["2,3,5,7 a,b,c,d"] * 2),
+        ("-G 4", "", ["2,3,5,7 a,b,c,d"] * 2),
+        ("-n 1 --gpus-per-task=4", "", ["2,3,5,7 a,b,c,d"] * 2),
+    ],
+)
+def test_steps_that_ask_for_gpus_get_their_own(run, directives, options, seen):
+    assert run(directives, TOGETHER.format(options, "$CUDA_VISIBLE_DEVICES $SHOAL_GPU_UUIDS"), **NVIDIA) == (
+        0,
+        seen,
+        "",
+    )
+
+
+def test_steps_get_their_own_gpus_of_amd_and_intel(run):
+    body = TOGETHER.format("-G1", "$ROCR_VISIBLE_DEVICES $HIP_VISIBLE_DEVICES")
+    assert run("-G 2", body, ROCR_VISIBLE_DEVICES="1,3", HIP_VISIBLE_DEVICES="0,1")[1] == ["1 0", "3 0"]
+    body = "rm begun end; " + TOGETHER.format("-G1", "$ZE_AFFINITY_MASK")
+    assert run("-G 2", body, CUDA_VISIBLE_DEVICES="", ZE_AFFINITY_MASK="0,1")[1] == ["0", "1"]
+
+
+def test_step_waits_until_enough_gpus_are_free(run):
+    body = """mkfifo begun end
+        sleep() { [ -e freed ] || { : >freed; echo >end; }; command sleep 0.05; }
+        srun -G3 sh -c 'echo >begun; read -r _ <end; echo first' &
+        read -r _ <begun; srun -G2 printenv CUDA_VISIBLE_DEVICES; srun -G8 printenv CUDA_VISIBLE_DEVICES"""
+    code, (first, second, third), err = run("-G 4", body, **NVIDIA)
+    assert (code, first, second.count(","), third, "waits for free GPUs" in err) == (0, "first", 1, "2,3,5,7", True)
+
+
+def test_step_keeps_the_gpus_that_the_script_has_chosen(run):
+    assert run("-G 4", "CUDA_VISIBLE_DEVICES=5 srun -G1 printenv CUDA_VISIBLE_DEVICES", **NVIDIA)[1] == ["5"]
+
+
+COPIES = {"SHOAL_WORLD_SIZE": "2", "SHOAL_RANK": "1", "SHOAL_HOSTS": "beta.lab,alpha", "SHOAL_ADDRESSES": "::2,::1"}
+
+
+def test_every_copy_finds_the_same_first_node(run):
+    body = """first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+        srun -w "$first" hostname; srun -N1 -n1 --nodelist="$first" hostname --ip-address
+        srun -N1 -n1 hostname -s; srun -n1 -w alpha /bin/hostname -I; srun -n1 -r1 hostname"""
+    assert run("-N 2", body, **COPIES) == (0, ["beta.lab", "::2", "beta", "::1", "alpha"], "")
+
+
+@pytest.mark.parametrize("step", ["-w alpha echo ran", "-w gamma hostname", "-w alpha hostname -d"])
+def test_srun_runs_nothing_else_on_a_chosen_node_of_copies(run, step):
+    assert run("-N 2", f"srun -n1 {step}", **COPIES)[:2] == (2, [])
+
+
+def test_srun_may_name_the_only_node(run):
     assert run("-c 1", "srun -w alpha echo ran")[:2] == (0, ["ran"])
-    assert run("-N 2", "srun -n1 -w alpha echo ran", SHOAL_WORLD_SIZE="2")[:2] == (2, [])
 
 
 def test_steps_of_one_task_wait_for_free_cpus(run):
@@ -207,7 +261,7 @@ def test_steps_of_one_task_wait_for_free_cpus(run):
 @pytest.mark.parametrize("fault", ['rm -r "$SHOAL_TMPDIR"', "echo() { false; }"], ids=["deleted", "full"])
 def test_steps_run_although_their_locks_cannot_be_written(run, fault):
     body = f"sleep() {{ exit 9; }}; {fault}; srun -n1 /bin/echo first; srun -n1 -G1 /bin/echo second"
-    assert run("-c 1", body)[:2] == (0, ["first", "second"])
+    assert run("-c 1", body, **NVIDIA)[:2] == (0, ["first", "second"])
 
 
 def test_waiting_step_that_is_terminated_starts_neither_its_command_nor_the_next_step(run):
