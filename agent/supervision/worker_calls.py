@@ -14,14 +14,13 @@ from ...capabilities.values.errors import closest_match
 from ..client.values import Worker
 from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError, TryAgain, Unreachable
 from ..protocol.acting import choose_active_supervisor
-from ..protocol.claim_ids import generate_claim_id
 from ..protocol.on_demand import desired_worker_count, read_on_demand_state
 from ..protocol.service_lookup import ALL_USERS
-from ..protocol.worker_labels import COUNT, REVISION
+from ..protocol.worker_labels import ROOM
 from .core.events import SupervisorEvent, describe_worker, warning_event
 from .core.roles import revision_for_update
 from .core.values import GOSSIP_SETTLE_SECONDS, PEER_DISCOVERY_SECONDS, Revision, ServiceSpec, ServiceView
-from .observer import SupervisorRegistration, is_joining, view_for_user
+from .observer import fetch_user_name, is_joining, raise_if_pool, view_for_user
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
@@ -48,7 +47,7 @@ def next_revision(
     """
     if not service.digest:
         raise BadArgument("an update needs a version, to tell the new workers from the old", path="version")
-    user = _fetch_user_name(client)
+    user = _fetch_user_name_once_joined(client)
     view = view_for_user(client.workers(service.name, user=ALL_USERS), user)
     active = choose_active_supervisor(view.supervisors)
     current_count = len(view.workers) if active is None else desired_worker_count(active)
@@ -58,6 +57,14 @@ def next_revision(
             advice = "for a new directory, variable or file, use --restart"
             report_hint(f"the command is unchanged, so no worker is replaced; {advice}")
     return revision_for_update(service, view, restart=restart, stored=installed)
+
+
+def raise_if_name_of_own_pool(client: AnyClient, name: str) -> None:
+    """Raises Refused if this user has a pool with this name."""
+    members = [member for member in client.workers(name, user=ALL_USERS).supervisors if ROOM in member.labels]
+    if members:
+        user = fetch_user_name(client)
+        raise_if_pool(name, (member for member in members if member.user == user))
 
 
 def stop_service_workers(
@@ -73,7 +80,7 @@ def stop_service_workers(
         Refused: a running supervisor would start the workers again.
         Partial: a worker's node does not answer, or refuses to stop the worker.
     """
-    user = _fetch_user_name(client)
+    user = _fetch_user_name_once_joined(client)
     chosen_ids = {client.show(node).node_id for node in chosen_nodes}
     avoided_ids = {client.show(node).node_id for node in avoided_nodes}
 
@@ -123,6 +130,7 @@ def _refuse_if_supervised(name: str, view: ServiceView) -> None:
     """Raises Refused if the service has a running supervisor, because it would replace any stopped worker."""
     if not view.supervisors:
         return
+    raise_if_pool(name, view.supervisors)
     nodes = " and ".join(supervisor.node for supervisor in view.supervisors)
     hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
     if read_on_demand_state(view.supervisors) is not None:
@@ -221,17 +229,13 @@ def wait_for_grace_period_end(client: AnyClient, worker: Worker, is_running: Cal
             answer = client.call("claims", {"claim_id": worker.claim_id, "node": claim["node_id"]})
 
 
-def _fetch_user_name(client: AnyClient) -> str:
-    """Waits until the agent has joined its cluster, and returns the name by which the agent knows this user.
-
-    Only the answer to a publication contains that name, so this briefly registers a dummy supervisor.
-    """
+def _fetch_user_name_once_joined(client: AnyClient) -> str:
+    """Waits until the agent has joined its cluster, and returns the name by which the agent knows this user."""
     while is_joining(client.status()):
         time.sleep(_POLL_SECONDS)
-    with contextlib.closing(SupervisorRegistration(client, generate_claim_id(), generate_claim_id())) as registration:
-        registration.publish_labels({COUNT: 0, REVISION: 0})
+    user = fetch_user_name(client)
     time.sleep(PEER_DISCOVERY_SECONDS)
-    return registration.user
+    return user
 
 
 def _read_view_after_supervisors_exit(client: AnyClient, name: str, user: str) -> ServiceView:

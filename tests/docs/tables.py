@@ -29,6 +29,8 @@ TABLES: dict[str, Callable[[], str]] = {
     "python-install": python_reference.install_reference,
     "python-publish": python_reference.publish_reference,
     "python-supervision": python_reference.supervision_reference,
+    "python-pool": python_reference.pool_reference,
+    "python-testing": python_reference.testing_reference,
     "python-libraries": python_reference.library_reference,
     "commands": command_reference.reference,
     "errors": agent_tables.errors,

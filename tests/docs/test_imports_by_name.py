@@ -23,6 +23,7 @@ EXCEPTIONS = {
     "only the method `supervise` loads the supervisor": (
         "agent.client.methods.supervising -> agent.supervision.hosted",
     ),
+    "only the method `pool` loads the pool": ("agent.client.methods.supervising -> agent.pool.block",),
     "only `open_local_agent` looks for the agents of other programs": (
         "agent.aio.opening -> agent.embedding.agent_sockets",
     ),

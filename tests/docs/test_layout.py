@@ -14,6 +14,7 @@ PACKAGES = ("agent", "gossip", "capabilities", "placement")
 # Class names that may be defined again, by reason. Each mention allows one more class.
 SHARED_NAMES = {
     "the client's form of a value in the agent": "Claim Decision Explanation Found Line NearMiss Runtime Total Vitals",
+    "the resources of a node in placement, and the public pool of slots": "Pool",
     "the blocking and the async form": "Client",
     "the agent's error, under the base class of gossip": "UnknownNode",
     "the agent's error, under the base class of placement": "UnknownNode",

@@ -1,7 +1,7 @@
 """An actor runtime with state, whose one actor needs a GPU with 16 GiB, and counts the words that you type.
 
 Run `python troupe.py drive` on one machine, and `python troupe.py host` on the others. Ctrl-D stops the first. A word
-may be counted twice if a reply is lost. `store` is the module of that name in docs/guides/own-runtime.md.
+may be counted twice if a reply is lost. `store.py` beside this file protects the state with an epoch.
 
 If a machine has several agents, the GPU's owner grants the claim. So `start` looks for a process by the claim's host.
 """

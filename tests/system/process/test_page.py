@@ -282,6 +282,17 @@ def test_status_page_shows_the_workers_section_only_while_workers_exist(page, cl
     page.until(is_hidden)
 
 
+def test_status_page_shows_the_slots_of_a_pool(page, cluster):
+    def host(slot):
+        slot.ready("h:1")
+        slot.lost.wait()
+
+    with cluster[0].client() as here, here.pool("counters", slots=2, run=host):
+        shows(page, "#workers", "ready\non gpu-box (slots 0, 1)")
+        open_details(page)
+        shows(page, "#facts", "counters, slot 1")
+
+
 def test_status_page_shows_an_alert_for_a_service_without_ready_workers(page, cluster):
     labels = {"count": 2, "shoal.failure": HOSTILE, "shoal.failed_at": 1}
     with cluster[1].client() as there, there.published("chat", "s", "-", state="supervising", labels=labels):

@@ -17,7 +17,6 @@ import threading
 import time
 from pathlib import Path
 
-import pages
 import pytest
 from shoal.agent import ShoalError, supervise
 
@@ -145,8 +144,7 @@ class Troupe:
 
 @pytest.fixture
 def troupe(directory, python, eventually, seed):
-    store, *_ = pages.left_to("tests/system/embedding/test_guide.py", "docs/guides/own-runtime.md")
-    (directory / "store.py").write_text(store.text)
+    (Path(__file__).parents[1] / "embedding/store.py").copy_into(directory)
     (directory / "journal").touch()
     troupe = Troupe(directory, python, eventually, seed)
     yield troupe

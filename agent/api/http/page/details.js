@@ -104,7 +104,7 @@ const CLAIM_COLUMNS = {
   Id: (claim) => claim.claim_id,
 };
 const WORKER_COLUMNS = {
-  Worker: (worker) => worker.name,
+  Worker: (worker) => (slotOf(worker) === undefined ? worker.name : `${worker.name}, slot ${slotOf(worker)}`),
   State: (worker) => h("span", worker.state, workerWarnings(worker) && h("span.warn", `, ${workerWarnings(worker)}`)),
   Handle: (worker) => worker.handle,
   User: (worker) => worker.user && userOf(worker),

@@ -1,0 +1,143 @@
+"""Implements the method `pool` of clients and embedded agents, for both `with` and `async with`."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from concurrent.futures import wait
+from functools import partial
+from typing import Any, Protocol
+
+from ..client import requests
+from ..client.client import Client
+from ..client.host_loop import EventLoopThreadBridge
+from ..client.loops import running_loop
+from ..client.loops.in_thread import start_in_thread
+from ..client.loops.interface import EventLoop
+from ..errors import BadArgument, UsageError
+from ..protocol.service_lookup import ALL_USERS
+from .hosting import Hosting, PoolSpec, ReservingClient, RunningHost
+from .member import PoolFollower, PoolMember
+from .plan import MAX_SLOTS
+from .routing import AsyncPool, Pool
+from .slot import THREAD_NAME, start_as_task, start_as_thread
+
+_DEMAND_KEYWORDS = "cpus", "memory", "gpus", "gpu_memory", "resources"
+_MEMBER_KEYWORDS = *_DEMAND_KEYWORDS, "require", "requirement", "grace", "start_time"
+# A slot needs a claim, so that `drain --wait` and `cancel` work, and a claim must ask for something.
+_DEFAULT_DEMAND = {"cpus": 0.01}
+_DEFAULT_GRACE_SECONDS, _DEFAULT_START_SECONDS = 30.0, 600.0
+
+
+class _EmbeddedPoolClient(ReservingClient, Protocol):
+    def is_in_loop(self) -> bool: ...
+
+
+class PoolContextManager:
+    """Follows a pool in a `with` or `async with` block, on the embedded agent or else on a new client."""
+
+    def __init__(self, embedded: _EmbeddedPoolClient | None, socket_path: str, /, **arguments: Any) -> None:
+        self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
+        self._block = self._follow(None)
+        self._async_block = self._follow_async()
+
+    def __enter__(self) -> Pool:
+        if self._embedded is not None and self._embedded.is_in_loop():
+            raise UsageError("this pool would block the agent's event loop", hint="use async with")
+        return Pool(self._block.__enter__())
+
+    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
+        self._block.__exit__(*exception)
+
+    async def __aenter__(self) -> AsyncPool:
+        return await self._async_block.__aenter__()
+
+    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
+        await self._async_block.__aexit__(*exception)
+
+    @contextlib.contextmanager
+    def _follow(self, loop: EventLoop | None) -> Generator[PoolFollower]:
+        create_follower = _parse_arguments(loop, **self._arguments)
+        with contextlib.ExitStack() as stack:
+            follower = create_follower(self._embedded or stack.enter_context(Client(self._socket_path)))
+            with follower.run_in_background():
+                yield follower
+
+    @contextlib.asynccontextmanager
+    async def _follow_async(self) -> AsyncGenerator[AsyncPool]:
+        """Enters and leaves the blocking form in threads, so that the event loop can run the slots meanwhile."""
+        loop, stack = running_loop(), contextlib.ExitStack()
+        bridge = EventLoopThreadBridge(loop)
+        startup = start_in_thread(THREAD_NAME, lambda: stack.enter_context(self._follow(loop)))
+
+        def stop() -> None:
+            wait([startup])
+            stack.close()
+
+        try:
+            yield AsyncPool(await bridge.wait_for_result(startup))
+        finally:
+            await bridge.close(after=start_in_thread(THREAD_NAME, stop))
+
+
+def _parse_arguments(
+    loop: EventLoop | None, /, *, name: object, slots: object, run: object, user: object = None, **options: Any
+) -> Callable[[ReservingClient], PoolFollower]:
+    """Checks the arguments of `pool`, and returns a function that creates its follower or member."""
+    requests.build_resource_arguments(dict.fromkeys(options), (*_MEMBER_KEYWORDS, "slots", "run", "user"))
+    options = {key: value for key, value in options.items() if value is not None}
+    if not isinstance(name, str):
+        raise BadArgument(f"argument name: expected text, got {type(name).__name__}", path="name")
+    if run is None:
+        if options:
+            raise BadArgument(f"argument {next(iter(options))}: it needs `run`, which hosts the slots", path="run")
+        if user is not None and (not isinstance(user, str) or user in ("", ALL_USERS)):
+            raise BadArgument(f"argument user: expected one user's name, got {user!r}", path="user")
+        return partial(PoolFollower, name=name, slots=None if slots is None else _check_slots(slots), user=user)
+    if user is not None:
+        raise BadArgument("argument user: a process with `run` hosts its own user's pool", path="user")
+    require = requests.resolve_requirement_alias(options.get("requirement"), options.get("require"))
+    spec = PoolSpec(
+        name,
+        _check_slots(slots),
+        _choose_host_starter(run, loop),
+        require="" if require is None else requests.requirement_to_text(require),
+        demand={key: options[key] for key in _DEMAND_KEYWORDS if options.get(key)} or _DEFAULT_DEMAND,
+        grace_s=requests.grace_period_to_seconds(options.get("grace", _DEFAULT_GRACE_SECONDS)) or 0,
+        start_time_s=_parse_start_time(options),
+    )
+    return partial(PoolMember, spec=spec)
+
+
+def _check_slots(slots: object) -> int:
+    if type(slots) is not int or not 1 <= slots <= MAX_SLOTS:
+        raise BadArgument(f"argument slots: expected a whole number from 1 to {MAX_SLOTS}, got {slots!r}", path="slots")
+    return slots
+
+
+def _parse_start_time(options: Mapping[str, Any]) -> float:
+    given = options.get("start_time", _DEFAULT_START_SECONDS)
+    seconds = requests.duration_to_seconds(given, "start_time")
+    if type(seconds) not in (int, float) or not seconds > 0:
+        raise BadArgument(
+            f"argument start_time: expected a time such as 600 or '10m', got {given!r}", path="start_time"
+        )
+    return seconds
+
+
+def _choose_host_starter(run: Any, loop: EventLoop | None) -> Callable[[Hosting], RunningHost]:
+    if not callable(run):
+        raise BadArgument(f"argument run: expected a function, got {type(run).__name__}", path="run")
+    try:
+        # `inspect` raises ValueError for a built-in function without a signature.
+        with contextlib.suppress(ValueError):
+            inspect.signature(run).bind(None)
+    except TypeError as error:
+        raise BadArgument(f"argument run: it is called with the slot alone ({error})", path="run") from None
+    function: Any = run
+    if not any(map(inspect.iscoroutinefunction, (function, function.__call__))):
+        return partial(start_as_thread, function)
+    if loop is None:
+        raise BadArgument("argument run: it is async", hint="use: async with client.pool(...)", path="run")
+    return partial(start_as_task, function, loop)

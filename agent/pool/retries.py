@@ -1,0 +1,39 @@
+"""Decides whether `call` repeats a request after an error of the user's function `send`."""
+
+from __future__ import annotations
+
+import enum
+import errno
+import sys
+from typing import cast
+
+_UNREACHABLE_ERRNOS = frozenset({errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN})
+# Causes can form a cycle.
+_MAX_WRAPPING_DEPTH = 10
+
+
+class Retry(enum.IntEnum):
+    """When to send a request again, the most cautious first."""
+
+    NEVER = enum.auto()
+    AT_NEW_OWNER = enum.auto()
+    """The owner may still be working on the request, and repeating it would only add to its load."""
+    SOON = enum.auto()
+
+
+def retry_after(error: BaseException, depth: int = 0) -> Retry:
+    """Returns when to retry after this error, or after the error that it wraps."""
+    trio = sys.modules.get("trio")
+    if isinstance(error, (ConnectionError, EOFError, *((trio.BrokenResourceError, trio.EndOfChannel) if trio else ()))):
+        return Retry.SOON
+    is_unreachable = isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS
+    if is_unreachable or isinstance(error, (TimeoutError, *((trio.TooSlowError,) if trio else ()))):
+        return Retry.AT_NEW_OWNER
+    if depth == _MAX_WRAPPING_DEPTH:
+        return Retry.NEVER
+    if isinstance(error, BaseExceptionGroup):
+        return min(retry_after(each, depth + 1) for each in cast("BaseExceptionGroup", error).exceptions)
+    # urllib and requests pass the original error as an argument. `__context__` does not count, because any error that
+    # is raised in an `except` clause has one.
+    wrapped = (each for each in (error.__cause__, *error.args) if isinstance(each, BaseException))
+    return max((retry_after(each, depth + 1) for each in wrapped), default=Retry.NEVER)
