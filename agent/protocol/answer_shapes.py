@@ -204,6 +204,7 @@ _ANSWERS: dict[str, Check] = {
         }
     ),
     "models": MapSchema({"models": list_schema(SERVED)}, {"warnings": TEXTS}),
+    "addresses": MapSchema({"hosts": TEXTS, "networks": TEXTS}),
     "version": MapSchema({"version": TEXT, "protocol": list_schema(INT), "python": TEXT}),
     "status": MapSchema(
         {"name": TEXT, "node_id": TEXT, "members": string_map_schema(INT)},

@@ -1,7 +1,8 @@
-"""Opens TCP connections to learn what no agent can report: that a firewall blocks a worker, or that a machine is up."""
+"""Opens TCP connections to learn what no agent can report: that a worker is out of reach, or that a machine is up."""
 
 from __future__ import annotations
 
+import contextlib
 import socket
 
 from ..client.values import Worker
@@ -9,6 +10,10 @@ from ..jobs.model.spec import host_of_address
 
 # Timeout for connecting to a worker's port. It leaves time to retransmit two lost packets.
 _WORKER_CONNECT_TIMEOUT_SECONDS = 4.0
+# Seconds to wait for a relay's refusal. The relay accepts each connection, and asks its agent about an unknown address.
+_REFUSAL_TIMEOUT_SECONDS = 1.5
+# The beginning of the description of a worker that is reached, but refuses this machine.
+RESETS_CONNECTIONS = "resets connections"
 # Timeout for the TCP probe that tests whether a machine is up. With `--stop-first`, a longer timeout would delay
 # replacing a worker whose machine has lost power.
 _AGENT_CONNECT_TIMEOUT_SECONDS = 2.5
@@ -43,10 +48,25 @@ def probe_worker_port(worker: Worker, node_address: str) -> str:
     if (port := worker_port_on_node(worker, node_address)) is None:
         return ""
     try:
-        socket.create_connection((host_of_address(node_address), port), _WORKER_CONNECT_TIMEOUT_SECONDS).close()
+        with socket.create_connection((host_of_address(node_address), port), _WORKER_CONNECT_TIMEOUT_SECONDS) as probe:
+            _wait_for_close(probe)
+    except ConnectionResetError:
+        return (
+            f"{RESETS_CONNECTIONS} at {worker.handle}; if it listens on loopback, its relay on {worker.node}"
+            " does not know this machine's address as a member's"
+        )
     except OSError as error:
         return (
             f"cannot be reached at {worker.handle} ({error.strerror or 'no answer'});"
             f" probably a firewall blocks TCP port {port} of {worker.node}"
         )
     return ""
+
+
+def _wait_for_close(connection: socket.socket) -> None:
+    """Ends an unused connection. Raises ConnectionResetError if the other side resets it, as a relay does to refuse."""
+    with contextlib.suppress(OSError):  # If the reset has come already, the read reports it.
+        connection.shutdown(socket.SHUT_WR)
+    connection.settimeout(_REFUSAL_TIMEOUT_SECONDS)
+    with contextlib.suppress(TimeoutError):
+        connection.recv(1)

@@ -14,7 +14,7 @@ from ..registry import Api, Call
 
 MODULES: dict[str, tuple[str, ...]] = {
     "cluster": ("hello", "version", "status", "join", "leave", "forget", "doctor"),
-    "nodes": ("members", "show", "workers"),
+    "nodes": ("members", "show", "workers", "addresses"),
     "services": ("services",),
     "wait": ("wait",),
     "placement": ("find", "place", "explain", "models"),

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...errors import ShoalError
+from ...errors import ShoalError, UnknownCall
 from ..model.spec import host_of_address
 from .health_check import (
     address_family,
@@ -17,6 +17,7 @@ from .health_check import (
     socket_address,
 )
 from .loopback_relay import LoopbackRelay
+from .member_addresses import AdmittedAddresses
 
 if TYPE_CHECKING:
     from ..claiming.agent_client import JobClient
@@ -75,7 +76,7 @@ class WorkerAccess:
 
     def _try_to_listen(self, host: str, port: int, server_host: str) -> bool:
         try:
-            self._relay = self._relay or LoopbackRelay(self._fetch_member_hosts, self._report_stranger)
+            self._relay = self._relay or LoopbackRelay(self._fetch_addresses, self._report_stranger)
             if self._is_closed:  # Another thread has called `close`, perhaps before the relay existed.
                 self._relay.close(0)
             self._relay.listen(host, port, server_host)
@@ -90,9 +91,14 @@ class WorkerAccess:
         self._relay_host = host
         return True
 
-    def _fetch_member_hosts(self) -> list[str]:
+    def _fetch_addresses(self) -> AdmittedAddresses:
         # Dead and departed nodes count too, because their proxies keep running while their agents restart.
-        return [host_of_address(row["addr"]) for row in self._agent.call("members", {"labels": False})["nodes"]]
+        try:
+            answer = self._agent.call("addresses")
+        except UnknownCall:  # An agent of 0.18.0 knows only the gossip addresses.
+            members = self._agent.call("members", {"labels": False})["nodes"]
+            return AdmittedAddresses([host_of_address(row["addr"]) for row in members])
+        return AdmittedAddresses(answer["hosts"], answer["networks"])
 
     def _report_stranger(self, host: str) -> None:
         self._report(f"listens on loopback, so only the cluster's nodes can use it; {host} is refused")

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.errors import Unreachable
+from shoal.agent.errors import UnknownCall, Unreachable
 from shoal.agent.jobs.lifecycle import loopback_relay, worker_access
-from shoal.agent.jobs.lifecycle.member_addresses import MemberAddresses
+from shoal.agent.jobs.lifecycle.member_addresses import AdmittedAddresses, MemberAddresses
 from shoal.agent.jobs.lifecycle.relayed_connection import reset_connection
 from shoal.agent.jobs.lifecycle.worker_access import WorkerAccess
 
@@ -23,13 +23,18 @@ PATIENCE = 30
 class Rig:
     def __init__(self, stack):
         self.stack, self.members, self.said = stack, [MEMBER], []
+        self.networks, self.is_agent_old = [], False
         self.server = self.listen(0)
         self.port = self.server.getsockname()[1]
         self.access = WorkerAccess(SimpleNamespace(call=self.list_members), self.said.append)
 
-    def list_members(self, *_):
+    def list_members(self, call, *_):
         if self.members is None:
             raise Unreachable("the agent is away")
+        if call == "addresses" and self.is_agent_old:
+            raise UnknownCall("there is no such call")
+        if call == "addresses":
+            return {"hosts": self.members, "networks": self.networks}
         return {"nodes": [{"addr": f"{host}:7931"} for host in self.members]}
 
     def listen(self, port):
@@ -128,6 +133,20 @@ def test_stranger_is_reset_and_reported_once_and_is_admitted_once_it_joins(rig):
     rig.pair(STRANGER)
 
 
+def test_container_is_admitted_while_its_network_is_listed(rig):
+    rig.networks = ["fd00::/64", "127.0.2.0/24"]
+    rig.pair("127.0.2.7")
+    rig.networks = []
+    rig.assert_reset(STRANGER)
+    rig.assert_reset("127.0.2.7")
+
+
+def test_agent_of_an_older_release_supplies_the_gossip_addresses(rig):
+    rig.is_agent_old, rig.members = True, ["127.0.1.9"]
+    rig.pair("127.0.1.9")
+    rig.assert_reset(STRANGER)
+
+
 def test_members_and_the_node_itself_are_admitted_while_the_agent_is_away(rig):
     rig.assert_reset(STRANGER)
     rig.members = None
@@ -140,9 +159,9 @@ def test_members_and_the_node_itself_are_admitted_while_the_agent_is_away(rig):
 
 def test_address_expires_a_minute_after_the_first_list_that_lacks_it():
     members = MemberAddresses()
-    members.update(["10.0.0.1", "fe80::1%eth0"], 0)
+    members.update(AdmittedAddresses(["10.0.0.1", "fe80::1%eth0"]), 0)
     for now, is_known in ((1000, True), (1059, True), (1060, False)):
-        members.update(["fe80::1%eth0"], now)
+        members.update(AdmittedAddresses(["fe80::1%eth0"]), now)
         assert ("10.0.0.1" in members, "fe80::1%wlan0" in members) == (is_known, True)
 
 

@@ -1,12 +1,14 @@
 """How a supervisor reads its agent's answers."""
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
 from shoal.agent.errors import BadRequirement, Unreachable
+from shoal.agent.jobs.lifecycle.relayed_connection import reset_connection
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.node_order import WorkerDistribution, best_node_for_worker
@@ -124,6 +126,16 @@ def test_worker_port_probe_reports_a_closed_port_only_on_the_workers_own_node():
         assert probe_worker_port(worker, "127.0.0.2:7931") == probe_worker_port(ANNS, "127.0.0.1:7931") == ""
         server.listen()
         assert probe_worker_port(worker, "127.0.0.1:7931") == ""
+
+
+@pytest.mark.parametrize("refuses", [True, False])
+def test_worker_port_probe_tells_a_relays_refusal_from_a_close_and_blames_no_firewall(monkeypatch, refuses):
+    monkeypatch.setattr("shoal.agent.supervision.reachability._REFUSAL_TIMEOUT_SECONDS", 60)
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        worker = ANNS._replace(handle=f"127.0.0.1:{server.getsockname()[1]}")
+        problem = pool.submit(probe_worker_port, worker, "127.0.0.1:7931")
+        (reset_connection if refuses else socket.socket.close)(server.accept()[0])
+    assert ("its relay" in problem.result(), "firewall" in problem.result()) == (refuses, False)
 
 
 @pytest.mark.parametrize(
