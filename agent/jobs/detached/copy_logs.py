@@ -23,6 +23,9 @@ _WATCH_SECONDS = 1.0
 # Number of log bytes before a job's output of which a checksum is stored. If the checksum no longer matches, a reader
 # knows that the log was emptied.
 _MARK_BYTES = 1024
+# Number of bytes at the start and at the end of a job's output of which checksums are stored. If they no longer match,
+# a reader knows that the output was overwritten.
+_SEAL_BYTES = 1 << 20
 
 
 class CopyLogs:
@@ -43,6 +46,7 @@ class CopyLogs:
         self._log_mtime_ns = 0
         self._span: LogSpan | None = None
         self._truncation: TruncationWatch | None = None
+        self._has_output_ended = False
 
     def redirect_standard_streams(self) -> None:
         """Opens the logs, and leads this process's standard output and standard error to them."""
@@ -125,24 +129,28 @@ class CopyLogs:
     def span(self) -> LogSpan | None:
         """Returns the byte range of this attempt's output in the log, or None if the log is not a regular file.
 
-        The first call records where the output starts. Later calls add where it ends now.
+        The first call records where the output starts. The second adds where it ends.
         """
         self._drain_pipes()
         size = regular_file_size(self._log_fd)
         if size is None:
             return None
         if self._span is None:
-            self._span = LogSpan(start=size, mark=self._checksum_log_before_offset(size) if size else None)
-            self._log_mtime_ns = os.fstat(self._log_fd).st_mtime_ns
+            log_stat = os.fstat(self._log_fd)
+            mark = self._checksum_log_before_offset(size) if size else None
+            self._span = LogSpan(start=size, mark=mark, inode=log_stat.st_ino, has_emptied=self._request.truncates_log)
+            self._log_mtime_ns = log_stat.st_mtime_ns
             self._truncation = TruncationWatch(self._path)
             return self._span
+        self._has_output_ended = True
         span = self._correct_log_span_for_outside_changes(self._span)
         if self._is_log_replaced():
             size = regular_file_size(self._path)
-        return span.replace(end=size)
+        span = span.replace(end=size)
+        return seal_log_span(span, self._path) if self.is_named else span
 
     def watch(self, on_moved: Callable[[LogSpan], object]) -> None:
-        """Watches the log, in case another process truncates or replaces it.
+        """Watches a named log until the output ends, in case another process truncates or replaces it.
 
         The job's output then begins at another offset, and `on_moved` is called with the new range.
         """
@@ -152,11 +160,13 @@ class CopyLogs:
                 time.sleep(_WATCH_SECONDS)
                 start = span.start
                 self._span = span = self._correct_log_span_for_outside_changes(span)
+                if self._has_output_ended:
+                    return
                 if span.start != start:
                     on_moved(span)
 
         # Use a separate thread, so that a slow file server cannot delay stopping the job at its time limit.
-        if (first := self._span) is not None:
+        if (first := self._span) is not None and self.is_named:
             with contextlib.suppress(TryAgain):
                 events.start_daemon_thread(lambda: watch(first))
 
@@ -200,6 +210,24 @@ class CopyLogs:
             if self.is_named and size > max(span.start, os.lseek(self._log_fd, 0, os.SEEK_CUR)):
                 return span.replace(is_mixed=True)
         return span
+
+
+def seal_log_span(span: LogSpan, path: bytes) -> LogSpan:
+    """Returns a finished span with the checksums by which a reader notices that it was overwritten."""
+    # On NFS, jobs that append to one file from several nodes may each see other bytes in it.
+    if span.end is None or (span.is_mixed and not span.has_emptied):
+        return span
+    with contextlib.suppress(OSError), open(path, "rb") as log:
+
+        def checksum(first: int, end: int) -> list[int]:
+            return [first, end, zlib.crc32(os.pread(log.fileno(), end - first, first))]
+
+        was_truncated = span.mark is not None and checksum(*span.mark[:2]) != list(span.mark)
+        start = 0 if was_truncated else span.start
+        head_end = min(span.end, start + _SEAL_BYTES)
+        ranges = [(start, head_end), (max(head_end, span.end - _SEAL_BYTES), span.end)]
+        return span.replace(start=start, seals=[checksum(first, end) for first, end in ranges if first < end])
+    return span
 
 
 def _create_marker(path: str | bytes) -> None:

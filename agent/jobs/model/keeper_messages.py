@@ -27,13 +27,18 @@ class LogSpan(PlainValue):
     `is_mixed` is True if something other than the command's output also wrote into the range.
 
     `mark` detects a truncation of the file. It is [first offset, end offset, CRC-32] of some bytes around `start`,
-    which then no longer match.
+    which then no longer match. `seals` have the same form, and cover the first and last bytes of a finished output.
+
+    `inode` tells whether two nodes mean the same file. `has_emptied` is True if the file was emptied for this command.
     """
 
     start: int = 0
     end: int | None = None
     is_mixed: bool = False
     mark: Sequence[int] | None = None
+    seals: Sequence[Sequence[int]] | None = None
+    inode: int | None = None
+    has_emptied: bool = False
 
 
 class StartCommandRequest(JobMessage, kind="start"):
@@ -78,12 +83,15 @@ class CopyStarted(JobMessage, kind="started"):
     `at` is the start time by the node's wall clock. `keeper` is the `process_fingerprint` of the keeper process.
     `edited_script` names the job's script if that has changed since `submit`. `tmpdir` is the job's temporary
     directory, which the runner removes if the keeper is killed.
+
+    The keeper repeats the report when `log` changes, and with `is_flushing` when it only waits for the disks.
     """
 
     at: float
     keeper: str = ""
     edited_script: bytes = b""
     tmpdir: bytes = b""
+    is_flushing: bool = False
     log: LogSpan | None = None
 
 

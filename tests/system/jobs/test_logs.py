@@ -49,6 +49,30 @@ def test_logs_shows_the_output_of_a_job_that_truncated_its_log_file(logs, tmp_pa
     assert (job.wait(45), logs(job)[0], logs(same)[0]) == (True, "no data\nmore\n", "no data\n")
 
 
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_logs_never_shows_the_job_that_has_overwritten_a_slurm_output_file(logs, lab, tmp_path, eventually, overlaps):
+    (tmp_path / "job.sh").write_text('#!/bin/sh\n#SBATCH -o train.out\necho "$1"\neval "$2"\n')
+
+    def start(*words):
+        code, out, err = lab.run("--on", "home", "job.sh", *words, command="submit", cwd=tmp_path)
+        assert code == 0, err
+        return out.decode().strip()
+
+    def wait(job):
+        assert lab.run("--job", job, command="wait")[0] == 0
+
+    first = start("loss 0.9", UNTIL_GO if overlaps else ":")
+    eventually(lambda: logs(first)[0] == "loss 0.9\n", "the first job's line")
+    if not overlaps:
+        wait(first)
+    wait(second := start("loss 0.1", ":"))
+    (tmp_path / "go").touch()
+    wait(first)
+    code, out, err = lab.run(first, command="logs")
+    assert (code != 0, out, b"train.out on home has been overwritten" in err) == (True, b"", True)
+    assert logs(second)[0] == "loss 0.1\n"
+
+
 def test_writing_to_dev_stderr_erases_nothing(logs, tmp_path):
     (tmp_path / "runs").write_text("yesterday\n")
     script = "echo one; echo two >/dev/stderr; echo three | tee /dev/stderr >/dev/null; printf four >/dev/stdout"

@@ -1,12 +1,13 @@
 """Tracks which nodes a queue's requests avoid, and why. `claim_requests` updates and reads these records. No I/O.
 
-A node is avoided for one of five reasons:
+A node is avoided for one of six reasons:
 
     reason                            avoided by                                   recorded in
     its link is down                  all jobs, until a login succeeds             `RunnerLinks.link_errors`
     a copy could not start there      the job's kind, for 2 s to a minute          `NodeFaultsOfJobKind.backoff`
     it cannot run the program         the job, if another node fits                `NodeFaultsOfJob.wrong_arch_nodes`
     tasks fail there at once          the job, for 5 minutes or more               `NodeFaultsOfJob.failing_nodes`
+    too many tasks flush there        the job, until enough of them have ended     `FlushingTasks.congested_nodes`
     the task has failed there         the task's retry, if another node fits       `TaskAttempt.failed_node_ids`
 
 The peak memory of earlier runs excludes nodes too. The agent applies that rule, and `NodeFaultsOfJobKind` says when to

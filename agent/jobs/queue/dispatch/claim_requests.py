@@ -49,6 +49,7 @@ from ..database import StoreUnwritable
 from ..process.start_lock import is_lock_file_released, write_claim_id_to_lock_file
 from ..store import JobStore, nodes_where_task_failed
 from .avoidance import NodeFaultsOfJob, NodeFaultsOfJobKind
+from .flushing_tasks import FlushingTasks
 
 if TYPE_CHECKING:
     from ..runner_links import RunnerLinks
@@ -258,6 +259,7 @@ class ClaimRequests:
         A job with a record may need different treatment, so it is not merged with similar jobs when the ready jobs are
         listed.
         """
+        self.flushing: FlushingTasks = FlushingTasks(attempts)
         self._turns = itertools.count(1)
         self._prune_at = monotonic_clock() + _PRUNE_SECONDS
         """The time at which the scheduling records of finished jobs are next removed."""
@@ -353,7 +355,7 @@ class ClaimRequests:
         if job not in self._histories:
             return {}
         busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
-        return self._histories[job].faults.avoided_nodes(now, busy)
+        return self._histories[job].faults.avoided_nodes(now, busy) | self.flushing.congested_nodes(job)
 
     def _prioritize_unstarted_jobs(
         self, desired_requests: Mapping[RequestKey, _DesiredClaimRequest], now: float
@@ -512,6 +514,8 @@ class ClaimRequests:
             kind.backoff = NodeBackoff()
             if asked.job in self._histories:
                 self._histories[asked.job].faults.wrong_arch_nodes.clear()
+        elif self.flushing.congested_nodes(asked.job):
+            pass  # These nodes return when their disks catch up, so the job need not settle for worse ones.
         elif asked.spares_retry:
             self._allow_retry_on_any_node(asked)
         elif refusal.verdict == "infeasible":
@@ -633,8 +637,17 @@ class ClaimRequests:
         kind = self._kind_faults.setdefault(job["kind"], NodeFaultsOfJobKind())
         kind.avoid_node_after_failed_launch(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
 
+    def record_flush_start(self, attempt: TaskAttempt, rank: int) -> None:
+        """Records that a copy only waits for the disks, and at once avoids its node if too many do."""
+        self.flushing.record_flush_start(attempt, rank)
+        if attempt.node_ids[rank] in self.flushing.congested_nodes(attempt.job):
+            # After a restart of the queue, the job has no history yet, and would be grouped with the jobs of its kind.
+            self._get_or_create_job_history(attempt.job)
+            self.sync_with_ready_tasks()
+
     def record_attempt_end(self, attempt: TaskAttempt) -> None:
         """Updates a job's failure history when an attempt ends, whether or not the attempt had started."""
+        self.flushing.record_attempt_end(attempt)
         end = attempt.verdict
         is_failed_start = (
             attempt.task_state == WAITING and end is not None and end.problem is not None and not end.lacks_files

@@ -40,6 +40,9 @@ class _OfflineDispatcher:
     def unknown_since_and_lost_at(self, _attempt: object) -> tuple[None, None]:
         return None, None
 
+    def is_flushing(self, _attempt: object) -> bool:
+        return False
+
     def next_start_estimate(self, _job: int) -> None:
         return None
 

@@ -1,9 +1,10 @@
 """Which file systems are flushed when a job ends, and what their faults do to its result."""
 
 import errno
-import itertools
 import math
 import os
+import re
+import sys
 import threading
 import time
 from types import SimpleNamespace
@@ -11,11 +12,13 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.jobs.detached import disk_flush
 from shoal.agent.jobs.detached.copy_file import CopyStatusFile, read_copy_status
-from shoal.agent.jobs.detached.disk_flush import Disk, DiskFlush, find_local_disks
+from shoal.agent.jobs.detached.disk_flush import DiskFlush, find_local_disks
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.keeper.process import _KeeperLoop
 from shoal.agent.jobs.model.keeper_messages import FAILED, LOST, TIMEOUT, CopyEnded, CopyStarted
 from shoal.agent.jobs.model.spec import CopyLaunch, JobTerms
+
+from tests.deadlines import PATIENCE
 
 MOUNTS = rb"""1 0 0:50 / / rw - overlay overlay rw,lowerdir=/a
 2 1 8:1 / /my\040data rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -36,13 +39,13 @@ DONE = CopyEnded(code=0, wall_ms=1)
 
 def test_only_writable_local_disks_are_found():
     disks = find_local_disks(MOUNTS)
-    assert [disk.mount_points for disk in disks.values()] == [[b"/"], [b"/my data", b"/again"], [b"/pool"]]
-    assert disks[os.makedev(8, 1)].source == b"/dev/sda1"
+    assert list(disks.values()) == [[b"/"], [b"/my data", b"/again"], [b"/pool"]]
+    assert os.makedev(8, 1) in disks
 
 
 def test_mount_point_may_contain_a_carriage_return():
     (disk,) = find_local_disks(b"2 1 8:1 / /data\r rw - ext4 /dev/sda1 rw\n").values()
-    assert disk.mount_points == [b"/data\r"]
+    assert disk == [b"/data\r"]
 
 
 @pytest.fixture
@@ -59,17 +62,31 @@ def node(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setattr(disk_flush, "_load_syncfs", lambda: syncfs)
     points = [b"/missing", os.fsencode(tmp_path / "data")]
-    monkeypatch.setattr(disk_flush, "find_local_disks", lambda _: {-1: Disk(b"", points)})
+    monkeypatch.setattr(disk_flush, "find_local_disks", lambda _: {-1: points})
+    monkeypatch.setattr(disk_flush, "_is_on_local_disk", lambda _: node.is_local)
+    monkeypatch.setattr(disk_flush, "OTHER_DISKS_SECONDS", PATIENCE)
+    monkeypatch.setattr(disk_flush, "_BASELINE_SECONDS", None)
     launch = CopyLaunch(claim={"claim_id": "c", "node": "n", "fence": 1}, socket="none", handover="")
     file = CopyStatusFile(str(tmp_path), PrepareCopy(key="a", log=b"a.log", is_local=True, launch=launch))
     file._disk_flush = DiskFlush(str(tmp_path), b"/work", {})
-    node = SimpleNamespace(faults={}, flushed=[], file=file, launch=launch)
+    node = SimpleNamespace(faults={}, flushed=[], file=file, launch=launch, is_local=True, points=points)
     yield node
+    file._disk_flush._has_ended.set()
     file.close()
 
 
 def fail():
     raise OSError(errno.EIO, "I/O error")
+
+
+def once(fault):
+    faults = [fault]
+    return lambda: faults and faults.pop()()
+
+
+def fail_fsync_once(monkeypatch, path):
+    fault, fsync = once(fail), os.fsync
+    monkeypatch.setattr(os, "fsync", lambda fd: fault() if os.path.samestat(os.fstat(fd), path.stat()) else fsync(fd))
 
 
 @pytest.mark.parametrize("is_shutdown", [False, True])
@@ -110,26 +127,96 @@ def test_error_of_another_disk_is_only_named(node):
     assert (end.code, end.disk_warning.endswith("cannot be flushed: I/O error")) == (0, True)
 
 
-def test_stalled_disk_of_others_is_named_and_left_behind(node, monkeypatch):
-    monkeypatch.setattr(disk_flush, "STALL_SECONDS", 0.01)
+def test_slow_disks_of_others_are_named_and_share_one_deadline(node, monkeypatch):
+    deadlines, wait = [], disk_flush._BackgroundFlush.wait
+    monkeypatch.setattr(disk_flush._BackgroundFlush, "wait", lambda flush, at: deadlines.append(at) or wait(flush, at))
+    monkeypatch.setattr(disk_flush, "OTHER_DISKS_SECONDS", 0.01)
+    monkeypatch.setattr(disk_flush, "find_local_disks", lambda _: {-1: node.points, -2: node.points})
     node.faults["data"] = (recovered := threading.Event()).wait
     end = node.file.flush_output(DONE)
     recovered.set()
-    assert (end.code, end.disk_warning.endswith("it does not answer")) == (0, True)
+    assert (end.code, end.disk_warning.count("is slow"), len(set(deadlines))) == (0, 2, 1)
 
 
-def test_slow_disk_of_others_is_awaited_while_it_writes(node, monkeypatch):
-    writes, finished = itertools.count(), threading.Event()
+@pytest.mark.parametrize("is_local", [True, False], ids=["old error", "neighbour's quota"])
+def test_error_that_has_hit_none_of_the_jobs_files_is_only_named(node, tmp_path, is_local):
+    node.is_local = is_local
+    node.faults["work"] = once(fail) if is_local else fail
+    (tmp_path / "work/result").write_text("42")
+    end = node.file.flush_output(DONE)
+    assert (end.code, end.disk_warning.endswith("another program's: I/O error")) == (0, True)
 
-    def count_writes(_):
-        if (count := next(writes)) == 5:
-            finished.set()
-        return count
 
-    monkeypatch.setattr(disk_flush, "STALL_SECONDS", 0.01)
-    monkeypatch.setattr(disk_flush, "_count_completed_writes", count_writes)
-    node.faults["data"] = finished.wait
-    assert (node.file.flush_output(DONE), "data" in node.flushed) == (DONE, True)
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("name", ["work/deep/result", "log"])
+def test_error_of_a_result_or_log_fails_the_job(node, tmp_path, monkeypatch, is_local, name):
+    node.is_local, node.faults["work"] = is_local, once(fail)
+    (tmp_path / "work/deep").mkdir()
+    with (tmp_path / "log").open("w") as log:
+        node.file._disk_flush = DiskFlush(str(tmp_path), b"/work", {b"/log": log.fileno()})
+        (tmp_path / name).write_text("42")
+        fail_fsync_once(monkeypatch, tmp_path / name)
+        assert node.file.flush_output(DONE).reason == "the disk of /work cannot be flushed: I/O error"
+
+
+@pytest.mark.parametrize("change", [("time.time", lambda: 1e12), ("os.getuid", lambda: -1)], ids=["old", "bob's"])
+def test_failed_file_that_is_not_the_jobs_does_not_fail_it(node, tmp_path, monkeypatch, change):
+    node.is_local, node.faults["work"] = False, fail
+    (tmp_path / "work/other").write_text("42")
+    fail_fsync_once(monkeypatch, tmp_path / "work/other")
+    with monkeypatch.context() as patch:
+        patch.setattr(*change)
+        assert DiskFlush(str(tmp_path), b"/work", {}).run().losses == []
+
+
+def test_failed_file_fails_each_task_that_may_have_written_it_although_it_reports_only_once(
+    node, tmp_path, monkeypatch
+):
+    node.is_local, node.faults["work"] = False, fail
+    siblings = [DiskFlush(str(tmp_path), b"/work", {}) for _ in range(2)]
+    (tmp_path / "work/result").write_text("42")
+    fail_fsync_once(monkeypatch, tmp_path / "work/result")
+    assert [len(flush.run().losses) for flush in siblings] == [1, 1]
+    assert DiskFlush(str(tmp_path), b"/work", {}).run().losses == []
+
+
+@pytest.mark.parametrize(
+    ("is_local", "is_old", "code"), [(True, True, 0), (True, False, 1), (False, False, 0)], ids=["old", "new", "share"]
+)
+def test_any_error_of_a_local_disk_fails_a_job_once_the_old_ones_are_collected(
+    node, monkeypatch, is_local, is_old, code
+):
+    monkeypatch.setattr(disk_flush, "_BASELINE_SECONDS", 0)
+    node.is_local, node.faults["work"] = is_local, once(fail) if is_old else list
+    node.file._disk_flush._collect_old_errors_soon()
+    if not is_old:
+        node.faults["work"] = once(fail)
+    assert node.file.flush_output(DONE).code == code
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_file_counts_as_local_by_its_mount(tmp_path, monkeypatch):
+    read = disk_flush.processes.read_proc_file
+    with (tmp_path / "file").open("w") as file:
+        (mount_id,) = re.findall(rb"mnt_id:\s*(\d+)", read("self", f"fdinfo/{file.fileno()}"))
+        for kind, is_local in ((b"btrfs", True), (b"nfs4", False)):
+            mounts = b"0 1 8:1 / / rw - ext4 x rw\n%s 1 0:51 / /home rw - %s x rw\n" % (mount_id, kind)
+            monkeypatch.setattr(
+                disk_flush.processes,
+                "read_proc_file",
+                lambda pid, name, mounts=mounts: mounts if name == "mountinfo" else read(pid, name),
+            )
+            assert disk_flush._is_on_local_disk(file.fileno()) == is_local
+
+
+def test_flush_is_reported_at_once_and_to_a_later_runner(node, tmp_path):
+    reports, stored = [], []
+    node.file.status = node.file.status.replace(started=CopyStarted(at=1.0))
+    node.file.report_changes(reports.append)
+    node.faults["work"] = lambda: stored.append(read_copy_status(str(tmp_path), "a").started)
+    node.file.announce_flush(DONE)
+    node.file.flush_output(DONE)
+    assert reports == stored == [CopyStarted(at=1.0, is_flushing=True)]
 
 
 def test_tasks_share_a_successful_flush_that_began_after_their_end_and_saw_their_errors(tmp_path):
@@ -147,4 +234,4 @@ def test_tasks_share_a_successful_flush_that_began_after_their_end_and_saw_their
 
 def test_real_flush_succeeds_without_a_folder_for_its_lock(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert DiskFlush(str(tmp_path / "gone"), b".", {}).run().own == []
+    assert DiskFlush(str(tmp_path / "gone"), b".", {}).run().losses == []

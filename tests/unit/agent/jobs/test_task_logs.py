@@ -5,7 +5,8 @@ import random
 import zlib
 
 import pytest
-from shoal.agent.jobs.detached import log_pipe, runner_messages
+from shoal.agent.errors import NoMatch
+from shoal.agent.jobs.detached import copy_logs, log_pipe, runner_messages
 from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, LogSpan
 from shoal.agent.jobs.queue import task_logs
 from shoal.agent.jobs.queue.batch import JobId
@@ -87,6 +88,39 @@ def test_log_overwritten_since_the_attempt_began_is_read_in_full(content, end):
     span = {"start": 4, "end": end, "mark": [0, 4, zlib.crc32(b"old\n")]}
     assert read(LogReader(Queue(b"old\nnew\n")), **span) == b"new\n"
     assert read(LogReader(Queue(content)), **span) == content
+
+
+@pytest.mark.parametrize("changed_at", [0, 99], ids=["head", "tail"])
+def test_finished_output_is_read_only_until_it_is_overwritten(tmp_path, monkeypatch, changed_at):
+    monkeypatch.setattr(copy_logs, "_SEAL_BYTES", PART)
+    (path := tmp_path / "log").write_bytes(output := bytes(range(100)))
+    span = copy_logs.seal_log_span(LogSpan(start=0, end=100), bytes(path)).to_map()
+    assert read(LogReader(Queue(output + b"appended")), **span) == output
+    with pytest.raises(NoMatch, match="/log on alpha has been overwritten"):
+        read(LogReader(Queue(output.replace(bytes([changed_at]), b"\xff"))), **span)
+
+
+@pytest.mark.parametrize(("content", "output"), [(b"old\n", b""), (b"own error\n", b"own error\n")])
+def test_later_output_is_not_read_although_the_bytes_before_the_start_are_gone(tmp_path, content, output):
+    (path := tmp_path / "log").write_bytes(content)
+    span = LogSpan(start=4, end=len(content), mark=[0, 4, zlib.crc32(b"old\n")])
+    sealed = copy_logs.seal_log_span(span, bytes(path)).to_map()
+    assert read(LogReader(Queue(output + b"a later job\n")), **sealed) == output
+
+
+@pytest.mark.parametrize(
+    ("second", "is_overwritten"),
+    [({"inode": 7, "has_emptied": True}, True), ({"inode": 8, "has_emptied": True}, None), ({"inode": 7}, None)],
+    ids=["emptied", "another disk", "appended"],
+)
+def test_queue_notices_that_a_job_empties_the_log_of_a_running_one(queue, second, is_overwritten):
+    for node, span in (("a", LogSpan(inode=7, has_emptied=True)), ("b", LogSpan(**second))):
+        queue.submit()
+        key = queue.prepare(node)
+        queue.hear(key, node, ready=CopyReady())
+        queue.hear(key, node, started=CopyStarted(at=queue.now, log=span))
+    queue.restart()
+    assert [logs[0].get("is_overwritten") for (logs,) in queue.tasks("logs")] == [is_overwritten, None]
 
 
 def test_following_a_truncated_log_restarts_from_the_beginning():
