@@ -27,6 +27,7 @@ from ...jobs.model.options import parse_job_options
 from ...jobs.system.ssh import shoal_command_line
 from ..command import command_of
 from ..parser import REPEATABLE
+from ..precedence import FROM_PROGRAM_FLAG
 
 ServiceKind = Literal["supervise", "proxy", "publish"]
 
@@ -208,7 +209,7 @@ def _run_shoal_command(
     Raises DeadlinePassed if the child has not finished after `seconds`. If the child fails, raises the error class that
     corresponds to its exit code. Both errors quote the end of the output.
     """
-    argv = shoal_command_line(*arguments)
+    argv = shoal_command_line(FROM_PROGRAM_FLAG, *arguments)
     if sys.flags.ignore_environment:
         argv.insert(1, "-E")
     try:

@@ -55,6 +55,14 @@ def waiting_jobs(lab):
     ]
 
 
+def test_command_of_a_running_service_is_not_refused_for_a_comma_beside_an_alternative(lab, client, eventually):
+    require = "a,b|node.name=home"
+    with supervise("web", count=1, command=SERVER, require=require):
+        eventually(lambda: ready(client) == ["home"], "the worker")
+        started(lab, f"web --count 1 --require {require}", *SERVER)
+        eventually(lambda: len(client.workers("web").supervisors) == 2, "the second supervisor")
+
+
 def test_supervise_replaces_lost_workers_and_stops_them_when_the_count_is_set_to_0(lab, client, eventually):
     process = started(lab, "--count 2 web --gpus 1 --on home --on away", *SERVER)
     eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
@@ -262,6 +270,7 @@ def test_supervisor_with_a_custom_start_function_counts_only_workers_with_a_clai
         ("web --uninstall --on away", "run it on that node"),
         ("web --count 1 --on home --avoid away,home -- true", "both chosen and avoided"),
         ("web --count 1 --on hoem -- true", "home"),
+        ("web --count 1 --require a,b|c -- true", "write a, (b|c), or (a,b) | c"),
     ],
 )
 def test_invalid_supervise_command_line_is_refused_before_anything_starts(client, capfd, line, words):

@@ -120,14 +120,14 @@ def echo(monkeypatch):
 )
 def test_python_call_runs_the_matching_cli_command_and_prints_its_output(echo, capsys, call, line):
     call()
-    assert capsys.readouterr().err == f"{line} 0\n"
+    assert capsys.readouterr().err == f"--from-program {line} 0\n"
 
 
 def test_ignore_environment_flag_of_python_is_passed_to_the_subprocess(echo, monkeypatch):
     monkeypatch.setattr(functions, "sys", SimpleNamespace(flags=SimpleNamespace(ignore_environment=1)))
     told = []
     install("proxy", "a", report=told.append)
-    assert told == ["proxy a --install 1"]
+    assert told == ["--from-program proxy a --install 1"]
 
 
 def test_install_error_includes_the_last_30_lines_of_output(monkeypatch):
