@@ -12,6 +12,7 @@ from ...capabilities.values.checks import flag, integer
 from ...capabilities.values.errors import UnclearRequirement
 from ...placement.explain.warnings import likely_mistake_warnings
 from ...placement.find import Found, find_suitable_nodes
+from ...placement.index.unclear import refuse_wrong_types
 from ...placement.request.options import Options, Pick
 from ...placement.resources.demand import Demand
 from ..protocol.frames import Answer
@@ -92,10 +93,14 @@ class FindQuery(NamedTuple):
         snapshot, requirement, options, demand, arguments = self
         view, limit, skips = snapshot.cluster_view_for_options(options), arguments["limit"], arguments["skip_unclear"]
         try:
+            if not skips:
+                refuse_wrong_types(view, requirement, options)
             return find_suitable_nodes(
                 view, requirement, limit, now=snapshot.now, options=options, demand=demand, skips_unclear=skips
             )
         except UnclearRequirement as error:
+            if arguments["selector"] and "requirement" not in error.hint:
+                error.hint += " (in a requirement, not in a selector)"
             raise bad_requirement_error(error, "requirement") from error
 
     def answer(self, found: Found) -> FindAnswer:

@@ -21,6 +21,7 @@ SKIP_UNCLEAR = Argument(
 def check_listing(view: View, requirement: PlacementRequirement, now: float, among: int = -1) -> None:
     """Raises BadRequirement if the requirement is unclear for a node of the bitset `among`."""
     try:
+        unclear.refuse_wrong_types(view, requirement)
         unclear.refuse_unclear_listing(view, requirement, now, among)
     except UnclearRequirement as error:
         raise bad_requirement_error(error, "requirement") from error
@@ -35,6 +36,7 @@ def check_pick(
 ) -> None:
     """Raises BadRequirement if the requirement is unclear for some node, and clearly holds for none."""
     try:
+        unclear.refuse_wrong_types(view, requirement, options)
         unclear.refuse_unclear_pick(view, requirement, now, options, node)
     except UnclearRequirement as error:
         raise bad_requirement_error(error, "requirement") from error
@@ -45,6 +47,7 @@ def check_terms(view: View, requirement: PlacementRequirement | None, options: O
     if requirement is not None:
         check_listing(view, requirement, 0.0, among=0)
     try:
+        unclear.refuse_wrong_types(view, None, options)
         unclear.refuse_bare_preferences(view, options)
     except UnclearRequirement as error:
         raise bad_requirement_error(error, "options.prefer") from error

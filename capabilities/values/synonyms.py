@@ -1,9 +1,11 @@
 """Translates the label keys and values of other systems, such as Kubernetes, Nomad and Slurm, to shoal's own.
 
-Only the keys in `KUBERNETES` are translated automatically, in label selectors, because their values match shoal's.
-Other keys are only suggested in error hints. `native_value` translates the values of `arch` and `os`.
+The keys in `KUBERNETES` are translated automatically, in label selectors, because their values match shoal's. The other
+keys here are only suggested in error hints. `native_value` translates the values of `arch` and `os`.
 """
 
+NVIDIA_PREFIX = "nvidia.com/"
+"""In Kubernetes, only nodes with NVIDIA GPUs have labels with this prefix."""
 # Maps Kubernetes node labels to the shoal labels that have the same values. The Kubernetes labels are set by the
 # kubelet, by NVIDIA's GPU feature discovery and by node-feature-discovery.
 KUBERNETES = {

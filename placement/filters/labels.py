@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterator
 from operator import attrgetter
 
 from ...capabilities.requirement.failing import FailingTerm, first_undecided
-from ...capabilities.requirement.refusals import explain_undecided
+from ...capabilities.requirement.refusals.undecided import explain_undecided
 from ...capabilities.values.labels import form_of_key
 from ..nodes.domains import typed_label_value
 from ..nodes.facts import NodeFacts

@@ -8,16 +8,16 @@ call this module first. It raises UnclearRequirement.
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
-from ...capabilities.requirement import refusals
 from ...capabilities.requirement.failing import first_undecided
 from ...capabilities.requirement.faults import UNDECIDED
 from ...capabilities.requirement.form_terms import FormTerm
+from ...capabilities.requirement.refusals import undecided
+from ...capabilities.requirement.refusals.mistakes import first_mistake, first_type_mistake
 from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
 from ...capabilities.requirement.terms import Constraint, unwrap_negation
-from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.labels import is_node_key
 from ...capabilities.values.values import CapValue
 from ..nodes.facts import NodeFacts
@@ -26,7 +26,8 @@ from ..nodes.node_record import NodeRecord
 from ..request.options import NO_OPTIONS, Options
 from .facets import Doubts
 from .index import Index
-from .label_index import LabelIndex, unit_of_value
+from .known_nodes import IndexedNodes, ListedNodes
+from .label_index import unit_of_value
 from .preselect import preselect_by_labels, preselect_by_requirement
 from .view import View
 
@@ -65,11 +66,7 @@ def refuse_unclear_pick(
 def refuse_bare_preferences(view: View, options: Options) -> None:
     """Refuses a preference such as `gpu_vram_mb`, which does not rank nodes by that number."""
     for preference in options.prefer:
-        if error := refusals.preference_error(
-            preference.requirement.constraints,
-            lambda key: view.index.facets.index_for_label(key, LabelIndex.build).distinct_values(),
-            lambda name: any(record.name == name for record in view.matching(name)),
-        ):
+        if error := undecided.preference_error(preference.requirement.constraints, IndexedNodes(view.index)):
             raise error
 
 
@@ -83,32 +80,18 @@ def may_be_unclear(
     """
     requirements = (requirement, *options.fallbacks, *(preference.requirement for preference in options.prefer))
     terms = [term for each in requirements if each is not None for term in each.constraints]
-
-    def values_of(key: str) -> Collection[CapValue]:
-        if key == "node.id":
-            return {node.node_id for node in nodes}
-        return {labels[key] for node in nodes if node.capabilities and key in (labels := node.capabilities.labels)}
-
-    def models_of(kind: str) -> Collection[CapValue]:
-        return _models(kind, (node.capabilities.devices for node in nodes if node.capabilities))
-
-    def is_node_name(name: str) -> bool:
-        return any(node.name == name for node in nodes)
-
-    def key_of(text: str) -> str | None:
-        return next(filter(None, (_key_with_value(node, text) for node in nodes)), None)
-
+    known = ListedNodes(nodes)
     preferred = (preference.requirement.constraints for preference in options.prefer)
     comparisons = () if has_match and not options.prefer else _form_terms(terms)
     return (
         # A term is an evident mistake, such as a wildcard in quotes.
-        any(refusals.impossible_term_errors(terms, values_of, models_of, key_of))
+        first_mistake(terms, known) is not None
         # A preference is a bare key, such as `gpu_vram_mb`, that seems meant to rank nodes or to name one.
-        or any(refusals.preference_error(constraints, values_of, is_node_name) for constraints in preferred)
+        or any(undecided.preference_error(constraints, known) for constraints in preferred)
         # A bound such as `price<=2` omits the currency or the period, and the nodes use several units.
-        or any(_has_several_units(values_of(bound.key)) for bound in refusals.bare_price_bounds(terms))
+        or any(_has_several_units(known.values(bound.key)) for bound in undecided.bare_price_bounds(terms))
         # A comparison has two readings for some node's value, such as a number and a version.
-        or any(term.fault({term.key: value}) is UNDECIDED for term in comparisons for value in values_of(term.key))
+        or any(term.fault({term.key: value}) is UNDECIDED for term in comparisons for value in known.values(term.key))
     )
 
 
@@ -118,15 +101,32 @@ def refuse_impossible_terms(view: View, requirement: PlacementRequirement) -> in
     Otherwise returns the bitset of the nodes for which a term has two readings, such as a number and a version.
     """
     index = view.index
-    cached = preselect_by_labels(index.facets, requirement)
-    if cached.doubts is None:
-        cached.doubts = _find_doubts(index, requirement)
-    error, undecided_mask, price_bounds, _ = cached.doubts
+    error, _, undecided_mask, price_bounds, _ = _cached_doubts(index, requirement)
     if error is not None:
         raise copy.copy(error)  # the cached error must not collect tracebacks
     for bound in price_bounds:
         _refuse_mixed_price_units(index, requirement, bound)
     return undecided_mask
+
+
+def refuse_wrong_types(view: View, requirement: PlacementRequirement | None, options: Options = NO_OPTIONS) -> None:
+    """Refuses a term such as `tier="1"` that misses a user's label, here the Int 1, only because of its type.
+
+    An agent calls this, because it has guessed its labels' types from text. The library does not: its caller has chosen
+    the types, and they decide, as in swactor.
+    """
+    if requirement is not None and (error := _cached_doubts(view.index, requirement).wrong_type):
+        raise copy.copy(error)
+    if options is not NO_OPTIONS:
+        for other in (*options.fallbacks, *(preference.requirement for preference in options.prefer)):
+            refuse_wrong_types(view, other)
+
+
+def _cached_doubts(index: Index, requirement: PlacementRequirement) -> Doubts:
+    cached = preselect_by_labels(index.facets, requirement)
+    if cached.doubts is None:
+        cached.doubts = _find_doubts(index, requirement)
+    return cached.doubts
 
 
 def _refuse_mixed_price_units(index: Index, requirement: PlacementRequirement, bound: FormTerm) -> None:
@@ -135,7 +135,7 @@ def _refuse_mixed_price_units(index: Index, requirement: PlacementRequirement, b
     allowed = preselect_by_requirement(index, other_terms)[0] & index.present & index.schedulable
     by_unit = index.group_cached(allowed, ("price", bound.key), partial(_unit_of_label, bound.key))
     one_per_unit = (next(iter(_records(index, nodes & allowed))) for nodes in by_unit.values() if nodes & allowed)
-    if error := refusals.mixed_price_error(bound, filter(None, (node.get(bound.key) for node in one_per_unit))):
+    if error := undecided.mixed_price_error(bound, filter(None, (node.get(bound.key) for node in one_per_unit))):
         raise error
 
 
@@ -143,7 +143,7 @@ def refuse_undecided(nodes: Iterable[NodeRecord], requirement: PlacementRequirem
     """Refuses the requirement if it is undecided as a whole for one of these nodes."""
     for node in nodes:
         if term := first_undecided(requirement.check(capabilities_to_check(node, requirement, now))):
-            raise refusals.undecided_error(term, node.name or node.node_id)
+            raise undecided.undecided_error(term, node.name or node.node_id)
 
 
 def _find_doubts(index: Index, requirement: PlacementRequirement) -> Doubts:
@@ -152,58 +152,21 @@ def _find_doubts(index: Index, requirement: PlacementRequirement) -> Doubts:
     Finds the error for the first evident mistake, the nodes for which a term has two readings (such as a number and a
     version), and the bounds such as `price<=2` that omit a unit although the nodes use several.
     """
-    depends_on_other_labels = False
-
-    def label_index(key: str) -> LabelIndex:
-        return index.facets.index_for_label(key, LabelIndex.build)
-
-    def values_of(key: str) -> Collection[CapValue]:
-        nonlocal depends_on_other_labels
-        depends_on_other_labels |= key not in requirement.label_keys
-        return index.slot_of if key == "node.id" else label_index(key).distinct_values()
-
-    def models_of(kind: str) -> Collection[CapValue]:
-        return _models(kind, index.facets.masks_by_devices())
-
-    def key_of(text: str) -> str | None:
-        nonlocal depends_on_other_labels
-        depends_on_other_labels = True
-        groups = index.group_cached(index.present, "texts", _texts_of)
-        nodes = (node for texts in groups if text in texts for node in _records(index, groups[texts] & index.present))
-        return next((_key_with_value(node, text) for node in nodes), None)
-
+    known = IndexedNodes(index, requirement.label_keys)
     undecided_mask, mixed_prices = 0, list[FormTerm]()
     for term in _form_terms(requirement.constraints):
-        undecided_mask |= label_index(term.key).mask_undecided(term)
-        if refusals.is_bare_price_bound(term) and len(label_index(term.key).distinct_units() - {""}) > 1:
+        undecided_mask |= known.label_index(term.key).mask_undecided(term)
+        if undecided.is_bare_price_bound(term) and len(known.label_index(term.key).distinct_units() - {""}) > 1:
             mixed_prices.append(term)
-    impossible = next(refusals.impossible_term_errors(requirement.constraints, values_of, models_of, key_of), None)
-    return Doubts(impossible, undecided_mask, tuple(mixed_prices), depends_on_other_labels)
+    impossible = first_mistake(requirement.constraints, known)
+    wrong_type = None if impossible else first_type_mistake(requirement.constraints, known)
+    return Doubts(impossible, wrong_type, undecided_mask, tuple(mixed_prices), known.has_read_other_labels)
 
 
 def _form_terms(terms: Iterable[Constraint]) -> list[FormTerm]:
     """Returns the terms that can be undecided."""
     comparisons = map(unwrap_negation, all_terms(terms))
     return [term for term in comparisons if isinstance(term, FormTerm) and not is_node_key(term.key)]
-
-
-def _models(kind: str, device_lists: Iterable[Sequence[DeviceGroup]]) -> Collection[CapValue]:
-    groups = (group for devices in device_lists for group in devices if group.kind == kind)
-    return {group.compared["model"] for group in groups if "model" in group.compared}
-
-
-def _texts_of(node: NodeRecord) -> frozenset[str]:
-    """Returns the node's name, and the values of its labels that are text."""
-    values = node.capabilities.labels.values() if node.capabilities else ()
-    return frozenset(value for value in (node.name, *values) if isinstance(value, str))
-
-
-def _key_with_value(node: NodeRecord | NodeFacts, text: str) -> str | None:
-    if node.name == text:
-        return "node.name"
-    if node.capabilities is None or text not in node.capabilities.labels.values():
-        return None
-    return next(key for key, value in node.capabilities.labels.items() if value == text)
 
 
 def _has_several_units(values: Iterable[CapValue]) -> bool:
@@ -215,7 +178,7 @@ def _unit_of_label(key: str, node: NodeRecord) -> str:
 
 
 def _has_bound(term: Constraint, key: str) -> bool:
-    return any(bound.key == key for bound in refusals.bare_price_bounds([term]))
+    return any(bound.key == key for bound in undecided.bare_price_bounds([term]))
 
 
 def _records(index: Index, mask: int) -> Iterable[NodeRecord]:

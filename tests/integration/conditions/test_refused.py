@@ -31,6 +31,7 @@ IMPOSSIBLE = [
     ('gpu_name!="T4"', "gpu_name!=*T4*", "only a part of the name"),
     ('tier="ba*"', "tier=ba*", "not a wildcard"),
     ("ram_mb>=128", "ram_mb>=128MiB", "has no unit"),
+    ("tier!=bacth", "tier!=web", "but some have batch"),
 ]
 # No node is a clear match, so a call that picks is refused too.
 UNDECIDED = ("lag<0.3", "lag<number(0.3)", "write lag<number(0.3)")
@@ -112,6 +113,11 @@ def test_unclear_request_is_refused_and_its_sound_spelling_gets_no_warning(entry
         assert [text for text in ask(entry, sound) if "warning" in text and NO_GPU not in text] == [], sound
 
 
+@pytest.mark.parametrize("entry", ALL_ENTRIES, ids=lambda entry: entry.name.replace(" ", "_"))
+def test_value_of_another_type_is_refused_by_agents_but_not_by_the_library(entry, ask):
+    assert ("compares by type" in "".join(ask(entry, "score<=int(1)"))) is ("library" not in entry.name)
+
+
 def test_listing_is_refused_for_one_undecided_node_and_a_pick_skips_that_node(cluster):
     shoal = cluster.client
     with pytest.raises(BadRequirement, match="unclear for mini"):
@@ -133,6 +139,12 @@ def test_accepted_reservation_skips_undecided_nodes_and_says_why(cluster, accept
     assert "lag<number(0.3)" in str(answer["explanation"])
 
 
+@pytest.mark.parametrize("accepted", [{"waited_s": 1}, {"features": ["submit"]}, {"skip_unclear": True}])
+def test_accepted_reservation_is_granted_despite_a_near_miss(cluster, accepted):
+    arguments = {"claim_id": new_id(), "cpus": 0.01, "requirement": "tier!=bacth", "ttl_s": 5}
+    assert cluster.client.call("reserve", arguments | accepted)["ok"]
+
+
 def test_supervisor_searches_around_an_undecided_node_also_in_a_preference(cluster):
     prefer = {"prefer": [{"requirement": "lag<0.3"}]}
     finder = CapacityFinder(cluster.client, {"cpus": 0.01, "requirement": "score>=0.3", "options": prefer})
@@ -141,7 +153,7 @@ def test_supervisor_searches_around_an_undecided_node_also_in_a_preference(clust
     assert "mini" not in names
 
 
-@pytest.mark.parametrize("text", ["!battery", "ram_mb>=128"])
+@pytest.mark.parametrize("text", ["!battery", "ram_mb>=128", "tier!=bacth", "score<=int(1)"])
 def test_only_a_new_service_is_refused_for_a_term_that_cannot_be_meant(cluster, text):
     finder = CapacityFinder(cluster.client, {"cpus": 0.01, "requirement": text})
     with pytest.raises(BadRequirement):

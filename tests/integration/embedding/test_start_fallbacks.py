@@ -3,7 +3,7 @@
 import queue
 
 import pytest
-from shoal.agent import AgentThread, Config, NotReserved
+from shoal.agent import AgentThread, Config, NotReserved, ShoalError
 from shoal.capabilities import parse_requirement
 from shoal.placement import Options
 
@@ -40,3 +40,17 @@ def test_fallback_in_a_start_function_cannot_bypass_the_supervisors_requirement(
     agent.set_labels({"rack": "a"})
     with agent.supervise("web", count=1, start=start, cpus=1, require="rack=a"):
         assert outcomes.get(timeout=PATIENCE) == is_granted
+
+
+def test_start_function_is_not_refused_once_its_exclusion_resembles_a_new_label(agent):
+    def start(publish, node, require, cpus):
+        agent.set_labels({"slot": 1})
+        try:
+            with agent.reserve(require=require, cpus=cpus):
+                outcomes.put("granted")
+        except ShoalError as error:
+            outcomes.put(str(error))
+
+    outcomes = queue.Queue()
+    with agent.supervise("near", count=1, start=start, cpus=1, require="!spot"):
+        assert outcomes.get(timeout=PATIENCE) == "granted"

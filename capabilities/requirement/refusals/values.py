@@ -1,0 +1,151 @@
+"""Finds the values that cannot be meant as written, such as a wildcard in quotes or a part of a card's name."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+from ...values.errors import UnclearRequirement
+from ...values.forms import Form
+from ...values.labels import NODE_STATES
+from ...values.quoting import quote
+from ...values.synonyms import native_value
+from ..advertised_sizes import GPU_SIZE_KEYS, MIB_PER_GIB
+from ..form_terms import (
+    ADDRESS,
+    PRODUCT_KEYS,
+    FormTerm,
+    is_part_of_product_name,
+    lacks_port,
+)
+from ..format import lookup_label_or_device_field
+from ..terms import (
+    Constraint,
+    MaxInt,
+    MinInt,
+    exact_values,
+    unwrap_negation,
+)
+from .known_nodes import KnownNodes, LabelValues
+from .spellings import is_exclusion, product_hint, with_value_replaced
+
+_ID_DIGITS = 32
+# Maps the names of 32-bit architectures that also name a family to the family's 64-bit architecture.
+_FAMILIES = {"arm": "arm64", "x86": "amd64"}
+# The Ints that stand for versions which nobody means, such as 0.13 or 1.24. The parser makes 99 and 199 of `<1` and
+# `<2`, and 1, 100 and 101 of lower bounds that ask for any version. CUDA's headers write 12.4 as 12040.
+_IMPOSSIBLE_VERSION_INTS = (range(2, 99), range(102, 199), range(10_000, 30_000))
+
+
+def version_int_error(term: Constraint, *, in_device: bool = False) -> UnclearRequirement | None:
+    """Returns an error for a version that a program gave as a plain Int: `min_int("cuda", 13)` holds for CUDA 12.4."""
+    key, inside = term.key, unwrap_negation(term)
+    label = lookup_label_or_device_field(key, in_device=in_device)
+    if label is None or label.form is not Form.HUNDREDS:
+        return None
+    for number in (inside.bound,) if isinstance(inside, (MinInt, MaxInt)) else exact_values(inside):
+        if type(number) is int and any(number in ints for ints in _IMPOSSIBLE_VERSION_INTS):
+            return UnclearRequirement(
+                f"the Int {number} means version {label.form.format_value(number)} of {key}",
+                "give 100 * major + minor, such as 1204 for 12.4 or 809 for 8.9",
+            )
+    return None
+
+
+def platform_error(term: Constraint, terms: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
+    """Returns an error for a platform that no node has, if its name also means one that some have: `arch!=x86`."""
+    if term.key not in ("arch", "os"):
+        return None
+    inside, key = unwrap_negation(term), term.key
+    text, *more = inside.texts if isinstance(inside, FormTerm) else map(str, exact_values(inside) or [""])
+    meant_key, value = (key, _FAMILIES.get(text.lower())) if key == "arch" else ("distro", text.lower())
+    if more or value in (None, "linux") or native_value(key, text) in nodes.values(key):
+        return None
+    # `arch=arm | arch=arm64` shows that the user tells them apart.
+    if value not in nodes.values(meant_key) or sum(other.key == meant_key for other in terms) > 1:
+        return None
+    hint = "write " + with_value_replaced(term, text, value).replace(key, meant_key, 1)
+    problem = f"no known node has {key}={text}, but some have {meant_key}={value}"
+    return UnclearRequirement(problem, hint + ("; the 32-bit ones are armv7 and i686" if key == "arch" else ""))
+
+
+def exact_gpu_size_error(term: Constraint, _: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
+    """Returns an error if a size must match exactly, but only a card that is sold as that size comes near it."""
+    key = term.key
+    for size in exact_values(term) if key in GPU_SIZE_KEYS else ():
+        if type(size) is int and size % MIB_PER_GIB == 0 and size not in nodes.values(key):
+            smaller = [each for each in nodes.values(key) if type(each) is int and 0 < size - each < MIB_PER_GIB]
+            if smaller:
+                sizes = f"{key} {size // MIB_PER_GIB}G..{size // MIB_PER_GIB}G"
+                hint = f"write not {sizes}" if is_exclusion(term) else f"write {sizes}"
+                return UnclearRequirement(f"no known node has {key}={size}, but some have {max(smaller)}", hint)
+    return None
+
+
+def exact_text_error(term: Constraint, _: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
+    """Returns an error for an exact text that no node has, and that looks like a pattern or a part of a value."""
+    known = functools.partial(nodes.values, term.key)
+    for text in _exact_texts(term):
+        written = functools.partial(with_value_replaced, term, text)
+        if "*" in text:
+            error = _quoted_wildcard_error(term.key, text, known(), written)
+        elif term.key in PRODUCT_KEYS:
+            error = _partial_name_error(term.key, text, known(), written)
+        else:
+            error = _node_fact_error(term.key, text, nodes, written)
+        if error:
+            return error
+    return None
+
+
+def device_model_error(term: Constraint, models: LabelValues) -> UnclearRequirement | None:
+    """Does the work of `exact_text_error` for a term about `model` inside the brackets of a device term."""
+    for text in _exact_texts(term):
+
+        def written(right: str, wrong: str = text) -> str:
+            return f"gpu[{with_value_replaced(term, wrong, right, in_device=True)}]"
+
+        find_error = _quoted_wildcard_error if "*" in text else _partial_name_error
+        if error := find_error(term.key, text, models, written):
+            return error
+    return None
+
+
+def _exact_texts(term: Constraint) -> list[str]:
+    return [value for value in exact_values(term) if isinstance(value, str)]
+
+
+def _quoted_wildcard_error(
+    key: str, text: str, known: LabelValues, written: Callable[[str], str]
+) -> UnclearRequirement | None:
+    if text in known:
+        return None
+    hint = f"write {written(f'glob({quote(text)})')}"
+    return UnclearRequirement(f"{key}: {quote(text)} is quoted, so * is not a wildcard", hint)
+
+
+def _partial_name_error(
+    key: str, text: str, known: LabelValues, written: Callable[[str], str]
+) -> UnclearRequirement | None:
+    if text in known:
+        return None
+    for name in sorted(map(str, known), key=lambda name: (len(name), name)):
+        if is_part_of_product_name(text, name):
+            problem = f"{key}: {quote(text)} is only a part of the name {quote(name)}"
+            return UnclearRequirement(problem, product_hint(written, text, name))
+    return None
+
+
+def _node_fact_error(
+    key: str, text: str, nodes: KnownNodes, written: Callable[[str], str]
+) -> UnclearRequirement | None:
+    """Returns an error for a text that a node's id, state or address can never be."""
+    if key == "node.id" and len(text) < _ID_DIGITS and text not in nodes.values(key):
+        hint = f"write {written(text + '*')}, or use node.name"
+        return UnclearRequirement(f"node.id has {_ID_DIGITS} digits, and all of them are compared", hint)
+    if key == "node.state" and text not in NODE_STATES:
+        return UnclearRequirement(f"node.state is never {quote(text)}", "the states are " + ", ".join(NODE_STATES))
+    if key == ADDRESS and lacks_port(text):
+        hint = "write an IP address or a network without quotes, such as 10.0.0.0/16, or use node.name"
+        return UnclearRequirement(f"node.address is never {quote(text)}", hint)
+    return None
