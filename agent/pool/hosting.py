@@ -66,7 +66,9 @@ class Hosting:
     def __init__(  # noqa: PLR0913 - what identifies a holder
         self, client: ReservingClient, spec: PoolSpec, *, member: str, node_id: str, index: int, epoch: int
     ) -> None:
-        self.spec, self.index, self.epoch = spec, index, epoch
+        self.spec: PoolSpec = spec
+        self.index: int = index
+        self.epoch: int = epoch
         self.stop_reason: str | None = None
         self.is_ready: bool = False
         self._ready_at = math.inf

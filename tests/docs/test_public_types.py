@@ -141,3 +141,31 @@ def test_a_strict_type_checker_finds_the_usual_mistakes(tmp_path):
     told = pyright(tmp_path, "program.py").stdout
     found = {lines[int(number) - 1].strip() for number in re.findall(r"program.py:(\d+):\d+ - error", told)}
     assert {line.removeprefix("if ").removesuffix(": ...") for line in found} == set(MISTAKES), told
+
+
+def test_a_type_checker_follows_a_pool_and_a_test_cluster(tmp_path):
+    program = """
+import shoal
+from shoal.agent import AsyncSlot, Slot, aio
+
+def host(slot: Slot) -> None:
+    slot.ready(slot.host, health=lambda: slot.owns("key"))
+    slot.lost.wait(1)
+
+async def async_host(slot: AsyncSlot) -> None:
+    await slot.ready(str(slot.claim.gpus[0] + slot.epoch))
+    await slot.lost.wait()
+
+async def main() -> None:
+    async with aio.Client() as client, client.pool("counters", slots=3, run=async_host, gpus=1) as pool:
+        (await pool.owner("key")).handle.split()
+
+with shoal.testing.cluster(["true"], a={"zone": "b"}) as nodes, nodes["a"].pool("counters", run=host) as pool:
+    pool.call("key", lambda owner: owner.handle).split()
+    pool.call("key", lambda owner: len(owner.handle)).split()  # wrong
+    nodes["a"].pool("counters", gpu=1)  # wrong
+"""
+    (tmp_path / "program.py").write_text(program)
+    told = pyright(tmp_path, "program.py").stdout
+    wrong = {str(number) for number, line in enumerate(program.splitlines(), 1) if line.endswith("# wrong")}
+    assert set(re.findall(r"program.py:(\d+):\d+ - error", told)) == wrong, told
