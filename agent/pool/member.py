@@ -17,7 +17,7 @@ from .. import __version__
 from ..client.claim import NotReserved
 from ..client.loops.in_thread import start_in_thread
 from ..client.values import Label, Worker, Workers
-from ..errors import AgentClosed, NoPermission, Refused, ShoalError, TryAgain, Unreachable
+from ..errors import AgentClosed, BadArgument, NoPermission, Refused, ShoalError, TryAgain, Unreachable
 from ..protocol.claim_ids import generate_claim_id
 from ..protocol.service_lookup import ALL_USERS, current_user_name
 from ..protocol.worker_labels import (
@@ -251,7 +251,7 @@ class PoolMember(PoolFollower):
         self._minority = minority_size(status)
         if status["generation"] != self._generation:
             # The listing of a fresh agent may lack holders, and members that start together must see each other.
-            self._node_id = self._client.show().node_id
+            self._node_id = status["node_id"]
             self._acts_at = time.monotonic() + PEER_DISCOVERY_SECONDS
             if is_joining(status):
                 return
@@ -262,7 +262,10 @@ class PoolMember(PoolFollower):
         """Returns True if this node meets the requirement, takes work, and has the resources of a slot free."""
         require = self._spec.require
         here = f'node.id="{self._node_id}"' + (f", ({require})" if require.strip() else "")
-        return bool(self._client.find(here, labels=False, **self._spec.demand).nodes)
+        # The agent refuses a custom resource once the last node that had it is gone.
+        with contextlib.suppress(BadArgument):
+            return bool(self._client.find(here, labels=False, **self._spec.demand).nodes)
+        return False
 
     def _take(self, index: int) -> bool:
         """Starts to host a slot. Returns False if this node cannot."""

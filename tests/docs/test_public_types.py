@@ -70,7 +70,7 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
         program for program in programs if "import " in program and not re.search("lightning|transformers", program)
     ]
     for number, program in enumerate(programs):
-        named = re.match(r"# (store\.py)\n", program)  # the next program imports it
+        named = re.match(r"# (counters\.py)\n", program)  # the next program imports it
         (tmp_path / (named[1] if named else f"program{number}.py")).write_text(program)
     told = pyright(tmp_path, "--pythonpath", sys.executable, *(path.name for path in tmp_path.glob("*.py"))).stdout
     assert " errors, " in told or " error, " in told

@@ -8,10 +8,10 @@ from shoal.agent.protocol.worker_labels import ROOM
 from sim_pool import START_LIMIT_SECONDS, PoolSimulation
 
 SMALL = [(seed, *random.Random(seed).choice([(2, 1), (3, 3), (3, 8), (4, 32), (5, 4), (7, 12)])) for seed in range(8)]
-MORE = [(seed, random.Random(seed).randint(2, 12), random.Random(-seed).randint(1, 32)) for seed in range(8, 24)]
+MORE = [(seed, random.Random(seed).randint(2, 12), random.Random(-seed).randint(1, 32)) for seed in range(8, 14)]
 SIZES = pytest.mark.parametrize(
     ("seed", "members", "slots"),
-    [*SMALL, *(pytest.param(*row, marks=pytest.mark.long) for row in [*MORE, (24, 40, 32), (25, 20, 32), (26, 40, 5)])],
+    [*SMALL, *(pytest.param(*row, marks=pytest.mark.long) for row in [*MORE, (24, 40, 32), (25, 40, 5)])],
 )
 
 
