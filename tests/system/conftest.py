@@ -453,11 +453,16 @@ def debian_tree(tmp_path_factory):
 def debian_package():
     """Builds shoal's Debian package with the command that the installation guide shows, and returns its path."""
     import pages
+    from debian_container import QUICK_COMPRESSION
 
+    from tests.prerequisites import program
+
+    program("micromamba")
     root = Path(__file__).parents[2]
     (code_block,) = pages.left_to("tests/system/debian/test_package.py", "docs/start/install.md")
     build = ["sh", "-c", code_block.commands[0]]
-    done = subprocess.run(build, cwd=root, capture_output=True, text=True, check=False, timeout=600)
+    variables = os.environ | QUICK_COMPRESSION
+    done = subprocess.run(build, cwd=root, env=variables, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stderr
     # The package's path is the last quoted text in the build's output.
     return root / done.stdout.split("'")[-2]

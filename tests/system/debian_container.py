@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-# To test the package on Debian 13: SHOAL_TEST_DEBIAN=trixie pytest tests/system/debian/test_package.py
+# To test the package on Debian 13: SHOAL_TEST_DEBIAN=trixie pytest -m big tests/system/debian/test_package*.py
+# Ubuntu 24.04 is `noble`, and needs the package ubuntu-keyring.
 RELEASE = os.environ.get("SHOAL_TEST_DEBIAN", "bookworm")
 PACKAGES = "systemd,systemd-sysv,libpam-systemd,dbus,python3,python3-venv,procps,iproute2"
 # These systemd-nspawn flags allow BPF in the container. Without BPF, systemd silently ignores a unit's rules for device
@@ -28,6 +29,8 @@ CONTAINER_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/
 # This shell function replaces sudo in commands that are copied from the manual. The containers have no sudo, and the
 # tests already run as root.
 SUDO = 'sudo() { "$@"; }'
+# With these variables, dpkg-deb compresses a package in seconds instead of a minute.
+QUICK_COMPRESSION = {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
 
 
 def why_not():
@@ -47,6 +50,8 @@ def make_tree(tree, *more):
     """
     # Tell dpkg to skip fsync, because these files need not survive a power loss.
     options = ["--variant=minbase", f"--include={','.join((PACKAGES, *more))}", "--dpkgopt=force-unsafe-io"]
+    if RELEASE == "noble":
+        options.append("--components=main,universe")
     command = ["mmdebstrap", "-q", *options, RELEASE, str(tree)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
     return f"no Debian can be made here: {done.stderr.strip()[-200:]}" if done.returncode else ""
@@ -80,6 +85,10 @@ class Container:
 
     def shoal(self, *words):
         return self.run("shoal", *words)
+
+    def python_series(self):
+        """Returns the version of the distribution's Python, such as "3.11"."""
+        return self.run("/usr/bin/python3", "-c", "import sysconfig; print(sysconfig.get_python_version())").strip()
 
     def property(self, name, unit="shoal"):
         """Returns the value of a systemd unit's property, such as "ActiveState"."""

@@ -77,6 +77,21 @@ def assert_loads(interpreter, release):
     assert Path(file).samefile(source / "agent" / "__init__.py"), f"expected {release}, but got {version} from {file}"
 
 
+def clone(release, folder):
+    """Extracts all files of a release but its tests into the new `folder`, and returns that folder."""
+    _extract(release, folder, ":!tests")
+    return folder
+
+
+def _extract(release, folder, *paths):
+    git = shutil.which("git") or pytest.skip("needs git")
+    archive = subprocess.run([git, "-C", ROOT, "archive", release, "--", *paths], capture_output=True, check=False)
+    if archive.returncode != 0:
+        pytest.skip("needs a clone with its history")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(folder)
+
+
 @functools.cache
 def unpacked(release):
     """Extracts a shoal release from git, and returns the folder to put on PYTHONPATH.
@@ -86,16 +101,11 @@ def unpacked(release):
     folder = Path(sys.prefix, "shoal-releases", release)
     if folder.exists():
         return folder
-    git = shutil.which("git") or pytest.skip("needs git")
-    archive = subprocess.run([git, "-C", ROOT, "archive", release, *PACKAGES], capture_output=True, check=False)
-    if archive.returncode != 0:
-        pytest.skip("needs a clone with its history")
     # Extract into a temporary folder and rename it afterwards, so that parallel tests never see a partial copy.
     folder.parent.mkdir(exist_ok=True)
     draft = Path(tempfile.mkdtemp(dir=folder.parent))
     draft.chmod(0o755)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(draft / "shoal")
+    _extract(release, draft / "shoal", *PACKAGES)
     # Since shoal 0.16.0, installation puts the files of agent/top_level directly into the package `shoal`. Do the same
     # here.
     for file in (draft / "shoal" / "agent" / "top_level").glob("*"):

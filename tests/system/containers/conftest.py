@@ -6,10 +6,12 @@ simulated GPUs.
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pages
 import pytest
+import pythons
 from fake_nvidia import FakeDriver, gpu
 
 HERE = Path(__file__).parent
@@ -17,7 +19,7 @@ DEBIAN = pages.TREE / ".venv/heavy/containers"
 # Commands get only these variables. The test's own environment is not passed on, because its DOCKER_HOST could point to
 # a container engine outside the test.
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PODMAN_IGNORE_CGROUPSV1_WARNING": "1"}
-SHOAL = "#!/usr/bin/python3\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n"
+SHOAL = "#!/srv/venv/bin/python\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n"
 
 
 class Machine:
@@ -50,9 +52,12 @@ class Machine:
         return path.read_text().split() if path.exists() else []
 
 
-def install_shoal(root):
-    """Copies shoal from the working tree into the root file system at `root`, and creates /usr/bin/shoal there."""
-    (packages,) = root.glob("usr/local/lib/python3*/dist-packages")
+def install_shoal(machine, root):
+    """Installs the working tree's shoal for the running version of Python, as /usr/bin/shoal under `root`."""
+    machine.run(f"/opt/python/bin/python{pythons.SERIES} -m venv --without-pip venv")
+    (packages,) = machine.folder.glob("venv/lib/python*/site-packages")
+    options = ["--quiet", "--no-compile", "--target", packages, "-r", pythons.LOCK_FILE]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options], check=True, umask=0o022)
     for package in ("agent", "capabilities", "gossip", "placement"):
         shutil.copytree(pages.TREE / package, packages / "shoal" / package, ignore=shutil.ignore_patterns("*.pyc"))
     # Give the files to the unprivileged user, so that Python can cache its bytecode beside them.
@@ -74,7 +79,8 @@ def booted(tmp_path_factory):
     shutil.copy(HERE / "gpu_program.py", folder)
 
     # machine.sh starts Docker and Podman in new namespaces, prints "ready", and runs until its input is closed.
-    command = ["unshare", "-mnpuiC", "--fork", "--kill-child", "bash", HERE / "machine.sh", DEBIAN, folder]
+    python = pythons.for_tree(DEBIAN, folder)
+    command = ["unshare", "-mnpuiC", "--fork", "--kill-child", "bash", HERE / "machine.sh", DEBIAN, folder, python]
     log = folder / "machine.log"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (
@@ -84,8 +90,8 @@ def booted(tmp_path_factory):
         if process.stdout.readline() != b"ready\n":
             pytest.skip(f"Docker and Podman cannot run here: {log.read_text().strip()[-300:]} (see {log})")
         init_pid = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().strip()
-        install_shoal(Path(f"/proc/{init_pid}/root"))
         machine = Machine(init_pid, folder)
+        install_shoal(machine, Path(f"/proc/{init_pid}/root"))
 
         # Start the agent on the fake NVIDIA driver, and wait until the agent responds.
         driver_variables = "LD_LIBRARY_PATH=/srv/driver FAKE_NVIDIA=/srv/driver/machine"

@@ -1,10 +1,11 @@
 #!/bin/bash
-# Usage: unshare -mnpuiC --fork bash machine.sh TREE WORK
+# Usage: unshare -mnpuiC --fork bash machine.sh TREE WORK PYTHON
 # Starts Docker and rootless Podman in the Debian at TREE, prints "ready", and stops when its input ends.
-# The engines get their own root, /run and network, so they reach no socket or host outside. WORK appears as /srv.
+# The engines get their own root, /run and network, so they reach no socket or host outside. WORK appears as /srv,
+# and the Python installation PYTHON as /opt/python.
 set -eu
 [ $$ = 1 ] || { echo "this script must be process 1 of new namespaces" >&2; exit 1; }
-tree=$1 work=$2
+tree=$1 work=$2 python=$3
 
 # 1. Enter the tree. Its changes stay in memory, so several machines can share it.
 mkdir "$work/layers"
@@ -13,8 +14,9 @@ cd "$work/layers"
 mkdir upper scratch root
 mount -t overlay -o "lowerdir=$tree,upperdir=upper,workdir=scratch" overlay root
 cd root
-mkdir -p old var/lib/docker etc/cdi
+mkdir -p old var/lib/docker etc/cdi opt/python
 mount --bind "$work" srv
+mount --bind -o ro "$python" opt/python
 mount -t proc proc proc
 mount -t sysfs -o ro sysfs sys
 for folder in run dev sys/fs/cgroup var/lib/docker home; do mount -t tmpfs -o mode=755 tmpfs $folder; done

@@ -1,16 +1,32 @@
 """Installs, upgrades, removes and purges the Debian package in a container that runs systemd without a network."""
 
 import json
+import platform
+import re
+import shutil
 import subprocess
+from pathlib import Path
 
 import pages
 import pytest
 from debian_container import booted
 
+from tests.prerequisites import program
+
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
 # apt, dpkg and systemd write here whatever is installed.
 OF_THE_SYSTEM = ("/proc", "/sys", "/run", "/tmp", "/var/log", "/var/cache", "/var/lib/apt", "/var/lib/dpkg")
+# Imports each compiled module of the standard library, and prints the shared libraries that the process has loaded.
+LOADS_EVERYTHING = """
+import json, os, sys, uuid
+import cryptography.hazmat.primitives.ciphers.aead, msgpack, psutil, yaml
+
+(folder,) = (path for path in sys.path if path.endswith("lib-dynload"))
+for file in os.listdir(folder):
+    __import__(file.partition(".")[0])
+print(json.dumps([line.split()[-1] for line in open("/proc/self/maps") if ".so" in line]))
+"""
 
 
 def newer(package, directory):
@@ -63,6 +79,44 @@ def test_package_install_starts_the_service_and_purge_leaves_no_files_or_users(d
     debian.run("apt-get", "purge", "-qq", "shoal")
     assert files(debian) == before
     assert debian.run("getent", "passwd") + debian.run("getent", "group") == users
+
+
+def test_package_runs_without_a_python_of_the_system(debian_tree, debian_package, tmp_path):
+    binds = ("--private-network", f"--bind-ro={debian_package}:/packages/shoal.deb")
+    with booted(debian_tree, tmp_path / "log", *binds) as debian:
+        debian.typed("apt-mark manual ca-certificates", "apt-get purge -qq --autoremove 'libpython3*'")
+        assert debian.typed("! command -v python3") == ""
+        install(debian)
+        assert debian.shoal("exec", "--", "echo", "ran") == "ran\n"
+
+
+def test_own_python_loads_only_the_c_library_and_the_certificates_from_the_system(debian):
+    install(debian)
+    loaded = json.loads(debian.run("/opt/shoal/bin/python", "-c", LOADS_EVERYTHING))
+    assert "/opt/shoal/python/lib/libssl.so.3" in loaded
+    foreign = {Path(path).name for path in loaded if not path.startswith("/opt/shoal/")}
+    assert foreign <= {Path(path).name for path in debian.run("dpkg", "--listfiles", "libc6", "libgcc-s1").split()}
+    trusted = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+    assert debian.run("/opt/shoal/bin/python", "-c", trusted) == debian.run("python3", "-c", trusted) != "0\n"
+
+
+def test_package_has_the_licence_of_each_locked_part_of_its_python(debian):
+    install(debian)
+    folder = debian.root / "usr/share/doc/shoal/python"
+    listed = [line.split()[:2] for line in (folder / "parts").read_text().splitlines()]
+    subdirectory = "linux-" + platform.machine().removeprefix("x86_")
+    locked = re.findall(rf"^{subdirectory}/(.*)-(.*)-.* ", pages.read("deploy/debian/python.lock"), re.MULTILINE)
+    assert sorted(map(tuple, listed)) == sorted(locked)
+    assert [name for name, _ in locked if not any((folder / name).glob("*"))] == ["libsqlite"], "it is public domain"
+
+
+def test_build_refuses_a_part_whose_hash_differs_from_the_lock_file(tmp_path):
+    program("micromamba")
+    shutil.copytree(pages.TREE / "deploy", tmp_path / "deploy")
+    lock = tmp_path / "deploy/debian/python.lock"
+    lock.write_text(re.sub(r"(/libffi-\S* )\w*", rf"\g<1>{'0' * 64}", lock.read_text()))
+    done = subprocess.run([tmp_path / "deploy/build-deb"], capture_output=True, text=True, check=False)
+    assert (done.returncode, "SHA256" in done.stderr, "libffi" in done.stderr) == (1, True, True), done.stderr
 
 
 def test_an_upgrade_keeps_the_identity_and_settings_of_the_node(debian):

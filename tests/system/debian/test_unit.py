@@ -5,21 +5,21 @@ Takes about a minute.
 
 import json
 import shutil
-import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pages
 import pytest
+import pythons
+import releases
 from debian_container import booted
-from releases import RELEASES
 from shoal.agent import __version__
 
 ROOT = Path(__file__).parents[3]
 HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 60\n"}
 # The container has no network, and pip writes into the clone.
-IN_A_CLONE = ("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels", "cp -r /given/clone ~", "cd ~/clone")
+OFFLINE = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels PATH=/opt/python/bin:$PATH"
+IN_A_CLONE = (OFFLINE, "cp -r /given/clone ~", "cd ~/clone")
 SERVE = '[ $1 != broken ] || { echo no such model; exit 3; }; exec python3 -m http.server "$SHOAL_PORT"'
 
 # The first test also installs Debian, for which `make_tree` allows 10 minutes.
@@ -38,17 +38,15 @@ def install(debian):
 
 
 @pytest.fixture(scope="module")
-def given(tmp_path_factory):
-    """The options of a container that has a clone and the wheels of all libraries in /given."""
-    if sys.version_info[:2] != (3, 11):
-        pytest.skip("the wheels are for another Python version than Debian 12's 3.11")
+def given(debian_tree, tmp_path_factory):
+    """The options of a container with a clone and all wheels in /given, and the running Python in /opt/python."""
     directory = tmp_path_factory.mktemp("given")
     directory.chmod(0o755)
     ignored = shutil.ignore_patterns(".*", "build", "dist", "__pycache__", "*.egg-info", "tests")
     shutil.copytree(ROOT, directory / "clone", ignore=ignored)
-    download = ["pip", "download", "-q", "-d", directory / "wheels", "-r", ROOT / "deploy/requirements.txt"]
-    subprocess.run([sys.executable, "-m", *download], check=True, capture_output=True, timeout=300)
-    return "--private-network", f"--bind-ro={directory}:/given"
+    pythons.download_wheels(directory / "wheels", "-r", pythons.LOCK_FILE)
+    python = pythons.for_tree(debian_tree, directory)
+    return "--private-network", f"--bind-ro={directory}:/given", f"--bind-ro={python}:/opt/python"
 
 
 @pytest.fixture(scope="module")
@@ -163,9 +161,8 @@ def test_the_journal_shows_who_changed_what_and_the_events_of_a_node(debian):
     assert json.loads(found[-1])["SHOAL_UID"] == "0"
     other = ["shoal", "run", "--socket", "/run/other.sock", "--bind", "127.0.0.1:7941", "--join", "127.0.0.1:7931"]
     debian.run("systemd-run", "-u", "other", *other, "--name", "other", "--no-detect")
-    debian.eventually(
-        lambda: debian.run("journalctl", "SHOAL_EVENT=node.joined", "-o", "cat"), "the log line of the join"
-    )
+    joined = ("journalctl", "SHOAL_EVENT=node.joined", "SHOAL_NAME=other", "-o", "cat")
+    debian.eventually(lambda: debian.run(*joined), "the log line of the join")
     debian.run("systemctl", "kill", "-s", "KILL", "other")
     failed = ("journalctl", "-p", "warning", "SHOAL_EVENT=node.failed", "SHOAL_NAME=other", "-o", "cat")
     debian.eventually(lambda: debian.run(*failed), "the log line of the failure")
@@ -286,10 +283,9 @@ def test_a_user_without_root_installs_shoal_and_starts_a_node(debian_tree, given
 def test_documented_commands_upgrade_a_pip_installation_and_keep_the_node_id(debian_tree, given, tmp_path):
     as_root, _ = pages.left_to(__file__, "docs/start/install.md")
     (upgrade,) = pages.left_to(__file__, "docs/upgrading.md")
-    with booted(debian_tree, tmp_path / "log", *given) as debian:
-        archive = ["git", "-C", ROOT, "archive", "--prefix=earlier/", RELEASES[-1], "--", ":!tests"]
-        (debian.root / "root/earlier.tar").write_bytes(subprocess.run(archive, check=True, capture_output=True).stdout)
-        debian.typed(IN_A_CLONE[0], "cd /root", "tar -xf earlier.tar", "cd earlier", *as_root.commands)
+    earlier = releases.clone(releases.LAST, tmp_path / "earlier")
+    with booted(debian_tree, tmp_path / "log", *given, f"--bind={earlier}:/earlier") as debian:
+        debian.typed(OFFLINE, "cd /earlier", *as_root.commands)
         debian.typed("systemctl enable --now shoal", "shoal labels set rack=7")
         before = json.loads(debian.shoal("status", "-o", "json"))
 
