@@ -1,7 +1,6 @@
-"""Decides on the job's node whether to run a script from its original file, or from the copy stored with the job.
+"""Builds the command that runs a job's script under its original path ("in place"), with Slurm's variables.
 
-Running the original file ("in place") lets the script find the files beside it. But the job must run what was
-submitted, so the stored copy is used if the two differ in any way.
+`detached/job_script` decides when to use it.
 """
 
 from __future__ import annotations
@@ -33,15 +32,13 @@ def posix_shell_name(interpreter: Sequence[str]) -> str:
 def command_to_run_script_at_original_path(
     arguments: Sequence[bytes], script_index: int, copy_text: bytes, copy_path: bytes
 ) -> list[bytes] | None:
-    """Returns a command that runs a job's script under its original path, or None if the stored copy must be run.
+    """Returns a command that runs a job's script under its original path, or None if the script cannot run so.
 
     `arguments[script_index]` is the original path, and the words before it are the interpreter. `copy_path` and
     `copy_text` are the path and the content of the copy that was stored when the job was submitted.
     """
     interpreter = arguments[:script_index]
     path, *script_arguments = arguments[script_index:]
-    if not is_executable_with_content(path, copy_text):
-        return None
     shell = posix_shell_name([os.fsdecode(word) for word in interpreter])
     if not shell:
         return [*arguments]
@@ -57,12 +54,17 @@ def command_to_run_script_at_original_path(
     shell_words = [word for word in interpreter_line.split() if word not in (b"-", b"--")]
 
     # The word after the command of `-c` becomes the script's `$0`.
-    if shell in _SHELLS_THAT_SOURCE_COPY:
+    if reads_only_saved_copy(interpreter):
         source_copy = b". '%s'" % copy_path.replace(b"'", b"'\\''")
         return [*shell_words, b"-c", source_copy, path, *script_arguments]
     source_original = SLURM_PROLOGUE.encode() + b'. "$0"'
     explicit_path = path if b"/" in path else b"./" + path
     return [*shell_words, b"-c", source_original, explicit_path, *script_arguments]
+
+
+def reads_only_saved_copy(interpreter: Sequence[bytes]) -> bool:
+    """Returns True if the command for this interpreter takes only the script's name from the original file."""
+    return posix_shell_name([os.fsdecode(word) for word in interpreter]) in _SHELLS_THAT_SOURCE_COPY
 
 
 def is_executable_with_content(path: bytes, copy_text: bytes) -> bool:

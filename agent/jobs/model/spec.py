@@ -33,8 +33,8 @@ DRAIN_SECONDS = 120.0
 SUPERVISED_TTL_SECONDS = 330
 # Matches `{port}` in a worker's arguments, which shoal replaces with the port. It does not match a shell's `${port}`.
 PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
-# The environment variable that makes a job run its script from the original path, not from the copy stored at
-# submission. A message field would not work: an older job queue drops unknown fields, but passes variables on.
+# The environment variable that makes a job run its script in the original's folder, and not in that of the
+# queue. A message field would not work: an older job queue drops unknown fields, but passes variables on.
 IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
 JOB_NUMBER_VARIABLE = b"SHOAL_JOB_NUMBER"
 # `scontrol requeue` in a Slurm script creates this file in SHOAL_TMPDIR, so that the job does not count as done.

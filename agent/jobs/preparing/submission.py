@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...errors import BadArgument
+from ..model.hidden_scripts import original_path
 from ..model.plain import PlainValue
 from ..model.spec import IN_PLACE_VARIABLE
 from ..queue.batch import (
@@ -54,9 +55,11 @@ def build_submission(
 
     `lines_from` is only for error messages: it names the source of the input lines in `options.each_line`.
 
-    The job includes a copy of its script. If `in_place` is True, nodes that have the original file, unchanged, normally
-    run that file instead.
+    The job includes a copy of its script. If `in_place` is True, a node that has the original file, and may execute it,
+    runs the script in that file's folder.
     """
+    # A job may submit its own script again, whose hidden copy ends with that job.
+    options = options.replace(command=[*map(original_path, options.command)])
     # Complete the options from the array's `%N` suffix and from the script's directives.
     if isinstance(options.array, str):
         ranges, limit = split_array_ranges_and_limit(options.array)

@@ -53,6 +53,7 @@ def test_successor_waits_for_a_worker_that_only_its_predecessor_knew_until_the_n
             until(lambda: any(saved.survival_s > 600 for saved in file.load()))
             agent.close()
 
+    (tmp_path / "desk/workers.json").unlink(missing_ok=True)  # A reboot ends its use.
     lines.clear()
     with open_node(tmp_path, "desk") as desk, desk.supervise("ledger", count=1, cpus=1, **options):
         until(lambda: starts or any("box is up without its agent" in line for line in lines))

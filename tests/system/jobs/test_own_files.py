@@ -23,28 +23,19 @@ def test_python_api_runs_a_slurm_script_in_place_while_the_cli_runs_a_copy(lab, 
     assert lab.run("--follow", typed, command="logs")[1] == b"script\n"
 
 
-@pytest.mark.parametrize("mode", [0o755, 0o644])
-def test_submit_warns_when_a_script_that_an_unfinished_job_runs_in_place_has_changed(where, tmp_path, mode, caplog):
+def test_each_job_of_a_rewritten_script_runs_its_own_text_and_leaves_no_file(where, tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/data").write_text("found\n")
+    (slow := tmp_path / "slow").write_text('#!/bin/sh\nuntil [ -e go ]; do sleep 0.05; done; exec bash "$@"\n')
+    slow.chmod(0o755)
     jobs = []
-
-    def warns(rate):
-        (script := tmp_path / "job.sh").write_text(f"#!/bin/bash\n#SBATCH -c 1\nsleep 300 # {rate}\n")
-        script.chmod(mode)
-        caplog.clear()
-        jobs.append(submit(["./job.sh"], **where))
-        return any("job.sh has changed" in each and "executable bit" in each for each in caplog.messages)
-
-    def cancel():
-        for job in jobs:
-            job.cancel()
-            job.wait(45)
-
-    try:
-        assert [warns(1), warns(1), warns(2)] == [False, False, mode == 0o755]
-        cancel()
-        assert not warns(3)
-    finally:
-        cancel()
+    for rate in (1, 2):
+        (script := tmp_path / "code/job").write_text(f'#!{slow}\n#SBATCH -c 1\necho {rate}; cat "${{0%/*}}/data"\n')
+        script.chmod(0o755)
+        jobs.append(submit(["code/job"], **where))
+    (tmp_path / "go").touch()
+    assert [(job.wait(45), job.log()) for job in jobs] == [(True, "1\nfound\n"), (True, "2\nfound\n")]
+    assert sorted(path.name for path in (tmp_path / "code").iterdir()) == ["data", "job"]
 
 
 @pytest.mark.parametrize(
