@@ -109,6 +109,15 @@ class CopyLogs:
         for pipe in self._pipes.values():
             pipe.drain()
 
+    def close_pipes(self) -> None:
+        """Frees the pipes once the output has ended, so that another job's pipe can be large during a slow flush."""
+        if self._pipes:
+            with contextlib.suppress(OSError), open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), 1)
+                os.dup2(null.fileno(), 2)
+        for pipe in self._pipes.values():
+            pipe.close()
+
     def describe_losses(self) -> list[str]:
         """Returns a text for each log to which a write has failed."""
         return [
