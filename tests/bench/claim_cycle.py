@@ -3,9 +3,9 @@
     claim_cycle.py [--cycles N] [--rounds N] [--callers N...]
     unshare -n sh -c 'ip link set lo up && python claim_cycle.py --ray'
 
-Each node has 8 simulated GPUs, and shoal's have state directories. A caller asks for a tenth of a GPU, so there is
-capacity for all callers. shoal's callers are asyncio tasks with a `reserve` block, and Ray's are threads. `local` keeps
-to the caller's node, and `remote` avoids it. Ray has two ways to learn that a group is granted,
+Each node has 8 simulated GPUs, and shoal's have state directories and a key. A caller asks for a tenth of a GPU, so
+there is capacity for all callers. shoal's callers are asyncio tasks with a `reserve` block, and Ray's are threads.
+`local` keeps to the caller's node, and `remote` avoids it. Ray has two ways to learn that a group is granted,
 `ray.get(group.ready())` and `group.wait()`. It looks for outside addresses, so give it a network namespace without a
 route, as above.
 
@@ -21,6 +21,7 @@ number of callers:
 
 import argparse
 import asyncio
+import base64
 import contextlib
 import json
 import os
@@ -81,11 +82,16 @@ def measure(ways, given, cycles, prefixes=("",)):
     return figures
 
 
-def start_agent(directory, name, seed, stack, python=sys.executable):
+def start_agent(directory, name, seed, stack, python=sys.executable, *, detects=False):
+    # Real clusters have a key. Without one, an agent would also look up each of its peers in /proc/net/udp.
+    key_file = directory / "cluster.key"
+    if not key_file.exists():
+        key_file.touch(0o600)
+        key_file.write_bytes(base64.b64encode(os.urandom(32)))
     flags = ["--name", name, "--socket", directory / f"{name}.sock", "--state-dir", directory / name]
     flags += [word for label in LABELS for word in ("--label", label)] + (["--join", seed] if seed else [])
-    command = [python, "-m", "shoal.agent.cli", "run", "--until-eof", "--no-detect", "--bind", "127.0.0.1:0"]
-    command += ["--config", directory / "empty.toml", *flags]
+    command = [python, "-m", "shoal.agent.cli", "run", "--until-eof", "--bind", "127.0.0.1:0", "--key-file", key_file]
+    command += ["--config", directory / "empty.toml", *flags] + ([] if detects else ["--no-detect"])
     stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL))
     client = stack.enter_context(Client(directory / f"{name}.sock"))
     for _ in range(600):

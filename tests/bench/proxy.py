@@ -28,6 +28,14 @@ HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding
 PIECE, END = b"c8\r\n" + b"x" * 200 + b"\r\n", b"0\r\n\r\n"
 BODY = json.dumps({"model": "chat", "prompt": "x" * 500}).encode()
 CHAT = b"/v1/chat/completions"
+# What OpenAI's Python client sends, besides the body's length. Parsing them is much of a request's cost.
+HEADERS = (
+    b"Host: localhost\r\nAccept-Encoding: gzip, deflate\r\nConnection: keep-alive\r\nAccept: application/json\r\n"
+    b"Content-Type: application/json\r\nUser-Agent: OpenAI/Python 2.8.0\r\nAuthorization: Bearer none\r\n"
+    b"X-Stainless-Lang: python\r\nX-Stainless-Package-Version: 2.8.0\r\nX-Stainless-OS: Linux\r\n"
+    b"X-Stainless-Arch: x64\r\nX-Stainless-Runtime: CPython\r\nX-Stainless-Runtime-Version: 3.14.0\r\n"
+    b"X-Stainless-Async: false\r\nx-stainless-retry-count: 0\r\nx-stainless-read-timeout: 600\r\n"
+)
 HAPROXY = """
 listen chat
     mode http
@@ -67,7 +75,7 @@ def work(port):
 
 
 def request(path, body=BODY):
-    return b"POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (path, len(body), body)
+    return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (path, HEADERS, len(body), body)
 
 
 async def calls(port, path, count, pause_s=0.0, body=BODY):

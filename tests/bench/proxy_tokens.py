@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 from proxy import BODY, CHAT, HAPROXY, HEAD, PIECE, STREAMS, request
@@ -63,14 +64,20 @@ def one_by_one(_process, streams):
         read_until(client, b"x\r\n")
 
 
-def compare(ways, send_tokens, rounds):
+def tokens_turn(send_tokens, process, streams):
+    for _ in range(TOKENS_A_TURN):
+        send_tokens(process, streams)
+    return TOKENS_A_TURN * STREAMS
+
+
+def compare(ways, take_turn, rounds):
+    """Returns each way's median CPU time for a unit of work, and shoal's ratios. `take_turn` returns its units."""
     turns = {way: [] for way in ways}
     for _ in range(rounds):
-        for way, (process, streams) in ways.items():
+        for way, (process, connections) in ways.items():
             before = cpu_us(process)
-            for _ in range(TOKENS_A_TURN):
-                send_tokens(process, streams)
-            turns[way].append((cpu_us(process) - before) / TOKENS_A_TURN / STREAMS)
+            units = take_turn(process, connections)
+            turns[way].append((cpu_us(process) - before) / units)
     figures = {f"{way}_us": round(statistics.median(each), 1) for way, each in turns.items()}
     for way in ways.keys() - {"shoal"}:
         ratios = (ours / theirs for ours, theirs in zip(turns["shoal"], turns[way], strict=True))
@@ -78,24 +85,32 @@ def compare(ways, send_tokens, rounds):
     return figures
 
 
+def start_proxies(stack, worker_port, earlier, haproxy_options=""):
+    """Returns the port and the process of shoal's proxy, and if possible of an earlier release's and of HAProxy."""
+    started = {}
+    for way, router in {"shoal": "shoal", "earlier": earlier}.items():
+        if router:
+            (started[way],) = start_router(stack, router, [worker_port]).items()
+    if haproxy := shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy"):
+        (port,), path = free_ports(1), Path(stack.enter_context(tempfile.TemporaryDirectory()), "haproxy.cfg")
+        path.write_text(HAPROXY.format(port, worker_port) + haproxy_options)
+        started["haproxy"] = port, start(stack, haproxy, "-n", "400", "-f", path)
+        await_listener(socket.AF_INET, ("127.0.0.1", port))
+    time.sleep(6)  # a new shoal process loads the rest of its code after 5 s
+    return started
+
+
 def main(rounds=30, earlier=None):
     socket.setdefaulttimeout(60)
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        worker_port = listener.getsockname()[1]
-        routers = {"shoal": "shoal", "earlier": earlier}
-        started = {way: start_router(stack, router, [worker_port]) for way, router in routers.items() if router}
-        if haproxy := shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy"):
-            (port,), path = free_ports(1), Path(stack.enter_context(tempfile.TemporaryDirectory()), "haproxy.cfg")
-            path.write_text(HAPROXY.format(port, worker_port) + "    option http-no-delay\n")
-            started["haproxy"] = {port: start(stack, haproxy, "-n", "400", "-f", path)}
-            await_listener(socket.AF_INET, ("127.0.0.1", port))
-        time.sleep(6)  # a new shoal process loads the rest of its code after 5 s
-        ways = {}
-        for way, processes in started.items():
-            ((port, process),) = processes.items()
-            ways[way] = process, [open_stream(stack, listener, port) for _ in range(STREAMS)]
-        print(json.dumps({scene.__name__: compare(ways, scene, int(rounds)) for scene in (batched, one_by_one)}))
+        started = start_proxies(stack, listener.getsockname()[1], earlier, "    option http-no-delay\n")
+        ways = {
+            way: (process, [open_stream(stack, listener, port) for _ in range(STREAMS)])
+            for way, (port, process) in started.items()
+        }
+        scenes = batched, one_by_one
+        print(json.dumps({each.__name__: compare(ways, partial(tokens_turn, each), int(rounds)) for each in scenes}))
 
 
 if __name__ == "__main__":

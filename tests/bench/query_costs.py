@@ -5,11 +5,11 @@
 PYTHON is the interpreter of an environment in which the other release is installed. Needs `serf` (Debian: apt install
 serf). The query is repeated, follows a change, or has a requirement that the agent has not seen. The change is to a
 label that the query does not use, or to the one that it tests, on the node that it finds. `place`, a grant and the
-queries in memory follow, without serf.
+queries in memory follow, without serf. All other agents learn of a grant, so a second row adds their CPU time.
 
-Each system has 16 agents on loopback, and the systems take turns in each round. The first table has elapsed times. The
-second has the CPU time of the caller and the agent that it asks, which a busy machine distorts less. A figure is the
-median of the rounds. serf keeps no answers, so its first-seen query is its repeated one.
+Each system has 16 encrypting agents on loopback, and the systems take turns in each round. The first table has elapsed
+times. The second has the CPU time of the caller and the agent that it asks, which a busy machine distorts less. A
+figure is the median of the rounds. serf keeps no answers, so its first-seen query is its repeated one.
 """
 
 import argparse
@@ -42,11 +42,13 @@ def start_shoal(python, stack):
     (folder / "empty.toml").touch()
     first = start_agent(folder, "n0", None, stack, python)
     first.set_labels({"rack": "r0"})
+    sockets = [first.socket_path]
     for number in range(1, LIVE_NODES):
         node = start_agent(folder, f"n{number}", first.status()["addr"], stack, python)
         node.set_labels({"rack": f"r{number}", "slots": number})
+        sockets.append(node.socket_path)
     first.wait(LIVE_NODES, 120, requirement="has(rack)")
-    turns = [python, Path(__file__).with_name("query_turns.py"), first.socket_path]
+    turns = [python, Path(__file__).with_name("query_turns.py"), *sockets]
     process = stack.enter_context(subprocess.Popen(turns, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
     return {name: partial(turn_in, process, name) for name in json.loads(process.stdout.readline())}
 

@@ -1,7 +1,7 @@
 """The calls that `query_costs.py` times inside a process of each release. Not a script to run by hand.
 
-Takes the socket of an agent, and prints the names of the measures as JSON. Then reads a name from each line of input,
-and prints the median seconds and the mean CPU seconds of a call in one turn.
+Takes the sockets of all agents, of which it asks the first, and prints the names of the measures as JSON. Then reads a
+name from each line of input, and prints the median seconds and the mean CPU seconds of a call in one turn.
 """
 
 import itertools
@@ -20,11 +20,17 @@ WANTED = "rack=r7"
 # Seconds for an agent to finish its work. The CPU clock of a process lags while the process runs.
 SETTLE_SECONDS = 0.001
 CHANGES = 8
+# Seconds in which all agents learn of a change.
+SPREAD_SECONDS = 0.15
+
+
+def cpu_seconds_of(pid):
+    return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid(3)
 
 
 def cpu_seconds(pid):
     """Returns the CPU time of this thread, plus that of the process `pid` if it is not 0."""
-    return time.thread_time() + (pid and time.clock_gettime((~pid << 3) | 2))  # as clock_getcpuclockid(3)
+    return time.thread_time() + (pid and cpu_seconds_of(pid))
 
 
 def in_a_row(call, count, pid):
@@ -50,14 +56,30 @@ def after_changes(call, change, pid):
     return [statistics.median(column) for column in zip(*pairs, strict=True)]
 
 
+def in_all_agents(call, pids):
+    """Returns the median seconds of a call, and the mean CPU seconds that it adds to this thread and these processes."""
+
+    def used_with(action):
+        seconds, before = [], time.thread_time() + sum(map(cpu_seconds_of, pids))
+        for _ in range(CHANGES):
+            seconds.append(in_a_row(action, 1, 0)[0])
+            time.sleep(SPREAD_SECONDS)
+        return statistics.median(seconds), time.thread_time() + sum(map(cpu_seconds_of, pids)) - before
+
+    took, busy = used_with(call)
+    _, idle = used_with(lambda: None)
+    return took, (busy - idle) / CHANGES
+
+
 def pid_of_agent(socket_path):
     with socket.socket(socket.AF_UNIX) as sock:
         sock.connect(socket_path)
         return struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
 
 
-def main(socket_path):
-    pid, numbers = pid_of_agent(socket_path), itertools.count(1000)
+def main(socket_path, *other_sockets):
+    all_pids = [pid_of_agent(path) for path in (socket_path, *other_sockets)]
+    pid, numbers = all_pids[0], itertools.count(1000)
     with Client(socket_path, 60) as shoal, Client(socket_path, 60) as other:
 
         def find():
@@ -90,6 +112,7 @@ def main(socket_path):
             "a first-seen query": partial(in_a_row, find_new, 50, pid),
             "`place` through `Client`": partial(in_a_row, partial(shoal.place, gpus=1), 30, pid),
             "a grant and its release": partial(in_a_row, grant_and_release, 10, pid),
+            "a grant and its release, in all agents": partial(in_all_agents, grant_and_release, all_pids),
             "`find` in memory": partial(in_memory, "find_suitable_nodes", WANTED),
             "`place` in memory": partial(in_memory, "place", gpus=1),
             "`workers` in memory": partial(in_memory, "workers", "web", key="user-7"),
@@ -100,4 +123,4 @@ def main(socket_path):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])
