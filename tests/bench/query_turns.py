@@ -57,7 +57,7 @@ def after_changes(call, change, pid):
 
 
 def in_all_agents(call, pids):
-    """Returns the median seconds of a call, and the mean CPU seconds that it adds to this thread and these processes."""
+    """Returns the median seconds of a call, and the mean CPU seconds that it adds to this thread and to `pids`."""
 
     def used_with(action):
         seconds, before = [], time.thread_time() + sum(map(cpu_seconds_of, pids))
