@@ -13,7 +13,6 @@ from shoal.placement import (
     Options,
     PlacementError,
     Policy,
-    Task,
     View,
     find_suitable_nodes,
     place,
@@ -126,24 +125,24 @@ DESCRIPTIONS = [
     ("ROCm benchmark", ""),
     ("build the wheel with cuda", "glpt"),
     ("pytorch training, cuda if available", "glpt"),
-    ("x86 only legacy binary", "glt"),
+    ("cpu only, 32 threads", "t"),
     ("legacy binary, 200GB mem", "t"),
     ("openfoam case w/ 8 cpus + 128gb", "t"),
     ("copy to the server 200GB of photos", "glpt"),
 ]
 # Each row also has the flags that the refusal names.
 REFUSED_DESCRIPTIONS = [
-    ("run pytest on the raspberry pi", "p", "--require node.name=pi"),
+    ("run pytest on the raspberry pi", "p", "--require 'node.name=pi, arch=arm64'"),
     ("anything but the trainer", "glp", "--avoid trainer"),
     ("only in eu-west", "gt", "--require zone=eu-west"),
     ("a non-spot machine", "gpt", "--require '!spot'"),
     ("needs python 3.12", "t", "--require python=3.12"),
-    ("cpu only, 32 threads", "t", "--cpus 32"),
+    ("x86 only legacy binary", "glt", "--require arch=amd64"),
     ("somewhere under $1 an hour", "glp", "--require 'price<1usd/h'"),
     ("minecraft server 32G", "gt", "--memory 32GB"),
     ("comfyui flux, vram > 30", "t", "--gpu-memory 30GB"),
     ("benchmark on rack a", "gl", "--require rack=a"),
-    ("at least 1 TB of disk space", "gt", "--require 'disk_root_mb>=1TB' and --literally"),
+    ("at least 1 TB of disk space", "gt", "--require 'disk_root_mb>=1TB'"),
     ("nightly backup, keep it off the GPU nodes", "lp", "--require '!(gpu_count>=1)'"),
 ]
 
@@ -161,8 +160,6 @@ def eligible(text, policy, flags=""):
     requirement = value if flag == "--require" else None
     demand = {flag[2:].replace("-", "_"): value} if flag in ("--cpus", "--memory", "--gpu-memory") else {}
     task = {"description": text, "demand": demand} | ({"requirement": requirement} if requirement else {})
-    if "--literally" in flags:
-        task = Task(description=text, requirement=parse_requirement(requirement))
     options = Options(avoid=(value,) if flag == "--avoid" else ())
     return initials(place(View.of(NODES), task, options=options, now=0.0, **policy).eligible)
 
