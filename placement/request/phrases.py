@@ -29,7 +29,7 @@ class Opener(Enum):
     NEEDS = r"(?:needs?|needing|requires?|requiring|wants?|wherever|must (?:have|use|be(?= an? )))(?! to\b)"
     WITH = r"with|w/|using|uses?|has|have|having|must be(?! [oi]n\b)|(?:give|get|find) me|reserve|(?:ask|look)\w* for"
     ON = r"on|onto|across"
-    IN = r"in(?! total)|inside|within|near|at(?! least| most)|where"
+    IN = r"in(?! total| parallel)|inside|within|near|at(?! least| most)|where"
     AND = r"(?:and|plus|[&+/])(?! [0-9]+$)"
     OTHER = r"for|(?<!up )(?<![0-9] )to|then|by|against|under(?! [0-9$€]| a (?:dollar|buck))"
     START = r"-+|[\u2013\u2014]"
@@ -134,7 +134,7 @@ def split_phrases(text: str) -> list[Phrase]:
             if words := " ".join(phrase.text.replace("\0", " ").split()):
                 phrases.append(phrase._replace(text=words, is_only_word=[words] == text.split()))
     # A value that is a path is dropped.
-    flags = (re.sub(r"[ =](?:[.~]*/|\S*[a-z]/|\S+\.[a-z]{1,4}$)\S*", "", flag) for flag in flags)
+    flags = (re.sub(r"[ =](?:[.~]*/|\S*[a-z]/(?!gpu=)|\S+\.[a-z]{1,4}$)\S*", "", flag) for flag in flags)
     return phrases + [Phrase(flag, Opener.FLAG, text, flag.startswith("--exclude")) for flag in flags]
 
 

@@ -55,7 +55,7 @@ NEEDS = (
     "8 threads", "64 GB RAM", "200 GB of memory", "40 GB VRAM", "macOS", "ARM", "x86", "Linux", "arch=arm64",
 )  # fmt: skip
 DOUBTS = (
-    "{} if possible", "ideally {}", "train on {}, if you can", "{} (optional)", "not on {}", "anything but {}",
+    "{} if possible", "ideally {}", "train on {}, if you can", "train, {} (optional)", "not on {}", "anything but {}",
     "it crashes on {}", "it was trained on {}", "{} per worker",
 )  # fmt: skip
 
