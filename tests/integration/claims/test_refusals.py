@@ -53,7 +53,7 @@ async def test_refusal_prints_the_closest_label_values_in_requirement_syntax(ope
         assert (verdict, reason.rpartition("; ")[2]) == ("infeasible", "the nearest is cuda=12.10, quiet=true")
 
 
-async def test_node_or_rack_in_the_description_is_refused_unless_the_call_selects_it(open_lab):
+async def test_node_or_rack_in_the_description_is_refused_unless_the_call_names_a_node(open_lab):
     async with open_lab() as lab:
         await lab.add("a1", rack="a")
         await lab.add("b1", rack="b")
@@ -62,7 +62,6 @@ async def test_node_or_rack_in_the_description_is_refused_unless_the_call_select
             task = {"description": "compile on b1 in rack b"}
             return (await lab.call("a1", "reserve", claim_id=claim_id, cpus=1, task=task, **more))["warnings"]
 
-        assert await warnings("named", node="b1") == []
-        for more in ({}, {"node": "a1"}):
-            with pytest.raises(UsageError, match=r"rack b|on b1"):
-                await warnings("other", **more)
+        with pytest.raises(UsageError, match=r"'b1' looks like a need.*'rack b' looks like a need"):
+            await warnings("unnamed")
+        assert await warnings("named", node="b1") == await warnings("overridden", node="a1") == []
