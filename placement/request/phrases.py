@@ -1,7 +1,4 @@
-"""Splits a description into phrases, and notes what the words around each phrase say about it.
-
-`plain_needs` reads the phrases that are needs, and `leftovers` checks the others.
-"""
+"""Splits a description into phrases for `plain_needs` and `leftovers`, and notes what the words around each say."""
 
 from __future__ import annotations
 

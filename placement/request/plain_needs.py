@@ -1,7 +1,4 @@
-"""Reads the needs for hardware that fill a whole phrase, as in `train on 2 GPUs, 64 GB RAM`.
-
-Any other mention of hardware is refused (`leftovers`). So a missing form costs a refusal, and not a wrong answer.
-"""
+"""Reads the needs for hardware that fill a whole phrase, as in `train on 2 GPUs`. `leftovers` refuses all others."""
 
 from __future__ import annotations
 
@@ -61,7 +58,7 @@ class PlainNeeds(NamedTuple):
     @property
     def demand(self) -> Demand | None:
         cpus, gpus = (round(MILLI_PER_UNIT * float(self.values.get(each, 0))) for each in ("cpus", "gpus"))
-        memory, gpu_memory = (_megabytes(self.values.get(each), each) for each in ("memory", "gpu_memory"))
+        memory, gpu_memory = (megabytes(self.values.get(each, "0m"), each) for each in ("memory", "gpu_memory"))
         return Demand(cpus_milli=cpus, gpu_milli=gpus, memory_mb=memory, gpu_memory_mb=gpu_memory) or None
 
 
@@ -124,10 +121,8 @@ def without_fillers(text: str) -> str:
     return re.sub(_FILLER, "", text).strip()
 
 
-def _megabytes(size: str | None, amount: str) -> int:
-    if size is None:
-        return 0
-    number, prefix, suffix = re.findall(r"([0-9.,]+)\W*([mgt])([a-z]*)", size)[0]
+def megabytes(size: str, amount: str) -> int:
+    number, prefix, suffix = re.findall(r"([0-9.,]+)\W*([mgt])([a-z]*)", size.lower())[0]
     # A card that is sold as `24 gigs` has slightly less than 24 GiB.
     unit = prefix.upper() + ("B" if suffix == "b" or (amount == "gpu_memory" and suffix != "ib") else "iB")
     return int(float(number.replace(",", ".")) * UNITS[unit] / MEBIBYTE)
