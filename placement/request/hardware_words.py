@@ -64,6 +64,7 @@ HARDWARE_WORDS = (
     (r"disks?|storage|hdd|(?<!from )scratch|space|writes|stores?|produces?|te?mp", SIZED, "disk_root_mb>={1TB}"),
     (r"\$(?=[0-9.]+ ?(?:/|an |per )h)", ANYWHERE, "price<={1}usd/h"),
     (r"(?<![$0-9.])(?=[0-9.]+(?:/| an | per )h)|hourly (?:rate|cost)|nothing expensive", ANYWHERE, "price<={1}"),
+    (r"costs? nothing|free of charge|no cost", ANYWHERE, "price<=0"),
     (r"[$€£](?=[0-9]{1,2}(?![0-9]))|(?<=[0-9])[$€£]|cheap\w*|a (?:dollar|buck|euro)", ANYWHERE, "price<={1}"),
     (r"dollars?|euros?|usd|eur|cents?|budget|costs?(?: cap)?|expensive|price[dsy]?", PLACED | COUNTED, "price<={1}"),
     (r"on[ -]?prem(?:ises?)?|on[ -]?site|in-house", ANYWHERE, "lacks(cloud)"),

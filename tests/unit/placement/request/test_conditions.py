@@ -141,6 +141,8 @@ def decide(request):
         ("gpu=1 cpu=4 mem=16G", "--gpus 1 --cpus 4 --memory 16GB"),
         ("a spot machine is what I want", "--require spot"),
         ("it outgrew 16 GB, so give me 100 GiB of memory", "--memory 102400MiB"),
+        ("an eu-west-based host", "--require site=EU-West"),
+        ("only machines that cost nothing", "--require 'price<=0'"),
         ("64 MPI ranks", "--cpus 64"),
         ("braucht 2 Grafikkarten", "--gpus 2"),
         ("needs 2 TB of scratch disk", "--require 'disk_root_mb>=2TB'"),
