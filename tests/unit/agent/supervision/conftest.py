@@ -32,9 +32,10 @@ def clock(monkeypatch):
 
 
 @pytest.fixture
-def cluster(clock, monkeypatch):
+def cluster(clock, monkeypatch, tmp_path):
     """Returns a fake cluster, and patches `supervise` to connect to that cluster whatever socket path it is given."""
     cluster = Cluster(clock)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     for module, name in ((supervisor, "Client"), (supervisor, "JobClient"), (hosted, "Client")):
         monkeypatch.setattr(module, name, cluster.connect)
     monkeypatch.setattr(lingering_claims, "is_machine_up", cluster.dial)
