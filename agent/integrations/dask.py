@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from ...capabilities.values.values import KEY_PATTERN
 from ..aio.client import Client as AsyncClient
 from ..client.client import Client
+from ..errors import BadArgument
 from .adoption import reserved
 from .extras import make_missing_library_error
 
@@ -92,7 +93,10 @@ def create_actor(
 
     Raises:
         NotReserved: no node with a worker of this Dask cluster has the requested resources free.
+        BadArgument: `publish` is given, as by `supervise`.
     """
+    if "publish" in wanted:
+        raise _make_supervision_error()
     pickled_constructor_call = actor_process.cloudpickle.dumps((cls, tuple(args), dict(kwargs or {})))
     # The Dask worker holds only a proxy for the actor, so list the members that the proxy must forward.
     public_names = [name for name in dir(cls) if not name.startswith("_")]
@@ -101,6 +105,18 @@ def create_actor(
     with reserved(shoal, "dask", client.scheduler_info()["id"], wanted) as (claim, worker):
         arguments = (claim, pickled_constructor_call, methods, attributes, cls.__name__)
         return client.submit(actor_process.start, *arguments, actor=True, pure=False, workers=[worker]).result()
+
+
+def _make_supervision_error() -> BadArgument:
+    return BadArgument(
+        "a Dask actor cannot be a supervised worker, because it ends with its last handle, and has no address",
+        hint="use ShoalCluster to keep Dask workers running, or create the actors in the run function of a pool",
+        path="publish",
+    )
+
+
+# `supervise` reads this, and refuses before it starts anything.
+vars(create_actor)["make_supervision_error"] = _make_supervision_error
 
 
 def end_actor(actor: Any) -> None:

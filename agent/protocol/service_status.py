@@ -27,7 +27,6 @@ from .worker_labels import (
     ADVICE,
     AVOIDED_WORKER,
     CROWDED_NODE,
-    DIGEST,
     EDITION,
     FAILED_AT,
     FAILURE,
@@ -393,8 +392,7 @@ def _add_rolling_update_and_on_demand_status(
     # Warn about standby supervisors that have missed the latest rolling update. Do not warn during the update's canary
     # phase (`TRIAL`), because the service may still be rolled back to their command.
     if status.revision and TRIAL not in labels:
-        active_revision = status.revision, get_text_label(labels, DIGEST)
-        status = status._replace(old_standbys=find_outdated_standby_nodes(live_supervisors, active_revision))
+        status = status._replace(old_standbys=find_outdated_standby_nodes(live_supervisors, labels))
     return status._replace(
         supervisor=active_supervisor.node,
         outdated=get_int_label(labels, OUTDATED) if is_updating else None,

@@ -20,6 +20,7 @@ _SEARCH_INTERVAL_SECONDS = 15.0
 # Maximum number of crowded nodes, and of spare nodes, whose CPU counts are compared. Each count costs one call.
 _MAX_COMPARED_NODES = 16
 _RESTART_ADVICE = "run supervise with --restart to spread them"
+_MOVE_NOTICE = "a worker that a drain has displaced will move there"
 
 
 class SpreadHint:
@@ -34,14 +35,14 @@ class SpreadHint:
         self.valid_until: float = math.inf
 
     def refresh_uneven_spread_labels(
-        self, worker_node_ids: Sequence[str], excluded_nodes: Sequence[str], now: float
+        self, worker_node_ids: Sequence[str], excluded_nodes: Sequence[str], now: float, *, will_move: bool = False
     ) -> None:
         """Updates `self.labels`, which tell the user if the service's workers are unevenly spread over nodes or racks.
 
         While the spread stays uneven, the labels are recomputed only after `valid_until`.
 
         `worker_node_ids` has the node of each worker; it is empty while workers are changing. `excluded_nodes` are
-        never suggested as a better place.
+        never suggested as a better place. `will_move` is True if the supervisor is going to mend the spread itself.
         """
         rules = self._capacity.topology_reader
         distribution = WorkerDistribution(worker_node_ids, rules.cached_topology)
@@ -66,7 +67,9 @@ class SpreadHint:
             return
         search = CapacitySearch(len(workers_per_node) + _MAX_COMPARED_NODES, tuple(sorted(excluded_nodes)))
         if rules.has_rules:
-            self.labels = self._uneven_domain_labels(distribution, len(worker_node_ids), search)
+            self.labels = self._uneven_domain_labels(
+                distribution, len(worker_node_ids), search, _MOVE_NOTICE if will_move else _RESTART_ADVICE
+            )
         else:
             spare_nodes = self._capacity.find_full_speed_nodes(search)
             cpu_count_of = functools.cache(self._capacity.cpu_count_of)
@@ -74,7 +77,7 @@ class SpreadHint:
         self.valid_until = now + _SEARCH_INTERVAL_SECONDS
 
     def _uneven_domain_labels(
-        self, distribution: WorkerDistribution, worker_count: int, search: CapacitySearch
+        self, distribution: WorkerDistribution, worker_count: int, search: CapacitySearch, remedy: str
     ) -> dict[str, str]:
         """Returns a label that tells the user which failure domain has too many workers; no label if none has."""
         rules = self._capacity.topology_reader
@@ -94,13 +97,13 @@ class SpreadHint:
         )
         if free_nodes_in_underused_domains:
             node_name = min(free_nodes_in_underused_domains.values())
-            return {LOST_SPREAD: f"{fullest}, although {node_name} could take one; {_RESTART_ADVICE}"}
+            return {LOST_SPREAD: f"{fullest}, although {node_name} could take one; {remedy}"}
 
         # No better node is free. Report the spread anyway if it is plainly uneven.
         are_all_in_one_domain = len(workers_per_domain) == 1
         has_underused_domain = len(well_used) < len(workers_per_domain)
         if are_all_in_one_domain or has_underused_domain:
-            return {LOST_SPREAD: f"{fullest}; once another {rules.spread_label} has free capacity, {_RESTART_ADVICE}"}
+            return {LOST_SPREAD: f"{fullest}; once another {rules.spread_label} has free capacity, {remedy}"}
         return {}
 
 

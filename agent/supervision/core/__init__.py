@@ -15,6 +15,7 @@ file for your question:
     Which node is best, and how do workers stay in different racks?   node_order, domains
     How does a rolling update proceed, and when is it aborted?        rollout
     How does a worker get, or keep, a fast GPU?                       gpu_affinity, gpu_moves
+    How do workers spread out again after a drain?                    spread_moves, free_times
     When and where does an on-demand model load?                      on_demand, load_attempts
 
 `events` has the log entries, and the outbox in which all components collect their actions.

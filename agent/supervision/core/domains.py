@@ -7,9 +7,9 @@ outdated or retiring worker that it replaces.
 Anti-affinity is simple: each occupied domain is *taken*, and is excluded. If two workers end up in one domain anyway,
 for example after a partition, `worker_sets` picks one of them to stop.
 
-A spread rule mostly just orders the free nodes (see `node_order`). But workers are never rebalanced, so a brief lack of
-capacity in one domain would spoil the spread for good. That happens if an outdated worker still fills its rack, or if
-the view does not yet show the capacity that a stopped worker has freed. The next worker therefore *awaits* such a
+A spread rule mostly just orders the free nodes (see `node_order`). But only a drain is undone by moves, so a brief lack
+of capacity in one domain would spoil the spread for good. That happens if an outdated worker still fills its rack, or
+if the view does not yet show the capacity that a stopped worker has freed. The next worker therefore *awaits* such a
 domain: the search excludes the *crowded* domains, which have more workers than the awaited one. If that search keeps
 finding nothing, the wait is abandoned, because a spread rule never prevents a worker from starting.
 

@@ -50,17 +50,13 @@ from ....capabilities.support.phrases import format_duration, join_truncated
 from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
 from .events import ActionOutbox
+from .free_times import MIN_FREE_SECONDS, FreeTimes
 from .gpu_affinity import faster_free_nodes
 from .node_failures import FAILURE_EXPIRY_SECONDS
 from .node_order import best_nodes_preferring_permanent
 from .roles import SupervisorRole
 from .values import FreeNodes
 from .worker_sets import ObservedWorker, WorkerSets, distribution_of
-
-# Seconds for which a GPU must be free before a worker moves to it. The time doubles with each failed move to that node.
-_MIN_FREE_SECONDS = 30
-# Seconds between two searches for a faster GPU. In a cluster that has none, these searches continue for ever.
-_SEARCH_INTERVAL_SECONDS = 5.0
 
 
 class _RunningMove(NamedTuple):
@@ -86,9 +82,7 @@ class GpuMoveController:
         """True while this supervisor searches periodically for a faster GPU."""
         self._may_begin_move = False
         """True if the service has all its workers, and none is starting, stopping or suspected dead."""
-        self._next_search_at = -math.inf
-        self._free_since: dict[str, float] = {}
-        """For each candidate node, the time since which every search has found a free GPU there."""
+        self._free_times = FreeTimes()
         self._move: _RunningMove | None = None
         self._failed_moves_by_node = Counter[str]()
         """For each node, the number of consecutive failed moves to that node."""
@@ -105,7 +99,7 @@ class GpuMoveController:
     @property
     def next_search_at(self) -> float:
         if self._is_searching:
-            return self._next_search_at
+            return self._free_times.next_search_at
         return math.inf
 
     def update_from_workers(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
@@ -158,7 +152,7 @@ class GpuMoveController:
             del self._failed_moves_by_node[node]
         else:
             self._failed_moves_by_node[node] += 1
-            self._free_since.pop(node, None)
+            self._free_times.free_since.pop(node, None)
         self._move = None
 
     def choose_move_target(
@@ -194,9 +188,10 @@ class GpuMoveController:
         if self.needs_fast_gpu and free.sleeping_service:
             # An idle on-demand service may need the GPU, so count no node as free yet. Otherwise a move could begin in
             # the moment when that service is unlisted because its supervisor restarts.
-            self._free_since = {}
-        self._record_free_nodes(nodes, now)
-        return [node for node in nodes if now >= self._free_since[node] + self._seconds_node_must_stay_free(node)]
+            self._free_times.free_since.clear()
+        self._free_times.record_search(nodes, now)
+        free_since = self._free_times.free_since
+        return [node for node in nodes if now >= free_since[node] + self._seconds_node_must_stay_free(node)]
 
     def _best_target(self, nodes: Sequence[str], free: FreeNodes, sets: WorkerSets) -> str:
         """Returns the best node for a move: the one with the fewest failed moves, and then the least crowded one."""
@@ -228,18 +223,9 @@ class GpuMoveController:
             return f"a move to {name} has failed; the next comes {condition}"
         return f"it moves to {name} {condition}"
 
-    def _record_free_nodes(self, nodes: Sequence[str], now: float) -> None:
-        """Records since when each given node has been free, forgets all other nodes, and schedules the next search."""
-        has_skipped_search = now >= self._next_search_at + _SEARCH_INTERVAL_SECONDS
-        if has_skipped_search:
-            # Restart all timers, because the nodes may have been busy while no search was watching them.
-            self._free_since = {}
-        self._free_since = {node: self._free_since.get(node, now) for node in nodes}
-        self._next_search_at = now + _SEARCH_INTERVAL_SECONDS
-
     def _seconds_node_must_stay_free(self, node: str) -> int:
         """Returns how long a node must be free before a worker moves there. Each failed move doubles that time."""
-        seconds = _MIN_FREE_SECONDS * 2 ** self._failed_moves_by_node[node]
+        seconds = MIN_FREE_SECONDS * 2 ** self._failed_moves_by_node[node]
         if self._role.stops_first:
             # Let the wait grow without limit, because with `--stop-first` each failed move causes downtime.
             return seconds

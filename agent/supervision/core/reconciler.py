@@ -26,7 +26,8 @@ Each call of `reconcile` takes these steps:
    (`worker_tracker`), how far an update is (`rollout`), and if a request needs an on-demand worker (`on_demand`).
 3. Stop the surplus and the failed workers (`stopper`).
 4. Count the missing workers, and set `pending_search` to ask for free nodes. If none is missing, the search may be for
-   a faster GPU instead (`gpu_moves`). Placement rules exclude some racks from the search (`domains`).
+   a faster GPU (`gpu_moves`), or for a rack that a drain has emptied (`spread_moves`). Placement rules exclude some
+   racks from the search (`domains`).
 
 The caller runs the search and passes the result to `handle_search_result`, where one of the `planners` says what to do.
 A standby supervisor takes only steps 1 and 2, until the number of workers has been wrong for 30 s.
@@ -92,6 +93,7 @@ from .planners import (
 )
 from .roles import SupervisorRole
 from .rollout import RollingUpdate
+from .spread_moves import SpreadMoveController
 from .start_origins import NO_ORIGINS, StartOrigins
 from .starter import WorkerStarter
 from .stop_first import StopBeforeStartGate, choose_next_to_stop
@@ -152,6 +154,7 @@ class Reconciler:
         self._rollout = RollingUpdate(self.role, self._outbox)
         self._domain_filter = DomainFilter()
         self._gpu_moves = GpuMoveController(self.role, self._outbox)
+        self._spread_moves = SpreadMoveController(service.max_skew_after_drain, self.role, self._starter, self._outbox)
         self._on_demand = OnDemandController(service.idle_seconds, self._failures, self._rollout.record_worker_failure)
         self._stop_first = StopBeforeStartGate(self.role, self._outbox)
 
@@ -206,10 +209,11 @@ class Reconciler:
             for observed, cause in stops.items():
                 self._stopper.stop_worker(observed, cause, now)
 
-        # 4. Request a search for free nodes, either for the missing workers or for a move to a faster GPU.
+        # 4. Request a search for free nodes, either for the missing workers or for a move.
         sets = self._tracker.worker_sets(now)  # The stops have changed the sets.
         self._domain_filter.update_from_workers(sets, self.role.count, view.unavailable_nodes)
         self._update_gpu_moves(missing, sets, may_stop=all_workers_alive and not view.lingering_claims)
+        self._spread_moves.update_from_workers(sets, may_stop=all_workers_alive)
         self._plan_node_search(missing, sets, view, now)
 
         # 5. If nothing is in progress, let the caller sleep until the next search is due.
@@ -234,13 +238,15 @@ class Reconciler:
             self._next_reconcile = _NextReconcile.AT_SEARCH_FOR_MOVE
 
     def handle_search_result(self, free: FreeNodes, now: float) -> list[SupervisorAction]:
-        """Uses the result of `pending_search` to start missing workers, or to move a worker to a faster GPU."""
+        """Uses the result of `pending_search` to start missing workers, or to move a worker."""
         if self.pending_search is None:
             return []
         if free.names_by_id:
             self._next_reconcile = _NextReconcile.SOON
         if self.pending_search.is_for_move:
             self._move_to_faster_gpu_if_due(free, now)
+        elif self.pending_search.is_for_spread:
+            self._spread_moves.move_if_due(free, self._tracker.worker_sets(now).current, now)
         else:
             self._place_missing_workers(self.pending_search, free, now)
         return self._outbox.take_actions()
@@ -251,6 +257,8 @@ class Reconciler:
         has_failed_before_placement = not (failure.is_refusal or failure.job or failure.node_id)
         if is_queued and has_failed_before_placement:
             self._rollout.gpu_affinity.handle_queued_start_failure()
+        if failure.is_refusal:
+            self._spread_moves.handle_refused_start(start_number)
         self._tracker.handle_start_failure(start_number, failure, now)
         return self._outbox.take_actions()
 
@@ -270,7 +278,7 @@ class Reconciler:
             case _NextReconcile.AT_SEARCH_FOR_START:
                 return max(soon, self._starter.next_search_at)
             case _NextReconcile.AT_SEARCH_FOR_MOVE:
-                return max(soon, self._gpu_moves.next_search_at)
+                return max(soon, min(self._gpu_moves.next_search_at, self._spread_moves.next_search_at))
 
     def labels_to_publish(self, now: float) -> dict[str, Label]:
         """Returns the labels in which this supervisor reports its state to the cluster."""
@@ -291,6 +299,11 @@ class Reconciler:
         if self._on_demand.is_on_demand:
             return 0
         return self.role.count
+
+    @property
+    def has_displaced_worker(self) -> bool:
+        """True if a worker that a drain has displaced waits for room in an emptier domain."""
+        return self._spread_moves.displaced is not None
 
     def is_updating(self, now: float) -> bool:
         return (
@@ -461,7 +474,7 @@ class Reconciler:
 
     def _missing_worker_count(self, sets: WorkerSets) -> int:
         """Returns how many more workers the service wants. Workers that are still being launched count as missing."""
-        if self._rollout.has_canary_failed_twice:
+        if self._rollout.has_canary_failed_twice or self.role.is_superseded:
             return 0
         if self._on_demand.is_on_demand and not self._on_demand.wants_worker:
             return 0
@@ -504,17 +517,22 @@ class Reconciler:
         self._withdraw_queued_starts_that_allow(port_in_use_on)
         starter.withdraw_starts_with_stale_domains(sets)
 
-        # Search for nodes for the missing workers. If none is missing, search now and then for a faster GPU instead.
+        # Search for nodes for the missing workers. If none is missing, search now and then for a move instead.
         if not nodes_needed:
             self._end_search_for_new_workers(sets)
             if now >= self._gpu_moves.next_search_at:
                 self.pending_search = self._build_faster_gpu_search(sets, view, port_in_use_on)
+            elif now >= self._spread_moves.next_search_at:
+                excluded_nodes = port_in_use_on | self._recently_failed_nodes()
+                self.pending_search = self._spread_moves.build_search(
+                    sets.current, excluded_nodes, view.isolated_node_id
+                )
         elif nodes_needed > len(starter.placed_starts) and starter.may_search(now):
             self._request_search_for_new_workers(sets, view, port_in_use_on, now)
 
     def _withdraw_unneeded_placed_starts(self, nodes_needed: int) -> None:
-        if not nodes_needed and self._gpu_moves.is_moving:
-            # No worker is missing, but keep one launch: the one that moves a worker to a faster GPU.
+        if not nodes_needed and (self._gpu_moves.is_moving or self._spread_moves.is_moving):
+            # No worker is missing, but keep one launch: the one that moves a worker.
             nodes_needed = 1
         self._starter.withdraw_surplus_starts(nodes_needed, self._starter.placed_starts)
 
@@ -633,7 +651,7 @@ class Reconciler:
             self._starter.reset_search_timers()
             return
         for action in planner(outcome):
-            self._carry_out(action, now)
+            self._carry_out(action, sets, now)
 
     def _record_search_outcome(
         self, search: CapacitySearch, free: FreeNodes, sets: WorkerSets, now: float
@@ -689,13 +707,14 @@ class Reconciler:
             return True
         return False
 
-    def _carry_out(self, action: PlannedAction, now: float) -> None:
+    def _carry_out(self, action: PlannedAction, sets: WorkerSets, now: float) -> None:
         """Hands one planned start, stop or log entry to the component that tracks it and passes it on to the caller."""
+        label = self._spread_moves.label_for_new_worker(sets)
         match action:
             case StartOnNode(node_id, node_name):
-                self._starter.begin_start(node_id, node_name, CapacitySearch(), now)
+                self._starter.begin_start(node_id, node_name, CapacitySearch(), now, label)
             case QueueStart(search):
-                self._starter.begin_start(node_id=None, node=None, search=search, now=now)
+                self._starter.begin_start(node_id=None, node=None, search=search, now=now, label=label)
             case StopOldWorker(observed, cause):
                 self._stopper.stop_worker(observed, cause, now)
             case ReplaceInPlace(observed, cause):
@@ -706,9 +725,12 @@ class Reconciler:
             case SupervisorEvent():
                 self._outbox.add(action)
 
+    def _recently_failed_nodes(self) -> set[str]:
+        return {*self._failures.nodes_with_failed_loads(), *self._failures.penalized_nodes()}
+
     def _move_to_faster_gpu_if_due(self, free: FreeNodes, now: float) -> None:
         """Begins to move a slow worker to a faster GPU, if one of the free nodes has been available for long enough."""
-        failed_nodes = self._failures.nodes_with_failed_loads().union(self._failures.penalized_nodes())
+        failed_nodes = self._recently_failed_nodes()
         node_id = self._gpu_moves.choose_move_target(free, self._tracker.worker_sets(now), failed_nodes, now)
         if node_id is None:
             return

@@ -272,9 +272,12 @@ class WorkerStarter:
                 self._outbox.log(text)
             self._outbox.add(WithdrawStart(start.number))
 
-    def begin_start(self, node_id: str | None, node: str | None, search: CapacitySearch, now: float) -> None:
+    def begin_start(
+        self, node_id: str | None, node: str | None, search: CapacitySearch, now: float, label: str = ""
+    ) -> StartWorker:
         """Launches a worker on the node. If the node is None, the launch waits for one in the cluster's wait queue."""
         self._last_start_number += 1
-        start = StartWorker(self._last_start_number, node_id, node, search)
+        start = StartWorker(self._last_start_number, node_id, node, search, label)
         self._pending_since[start] = now
         self._outbox.add(start)
+        return start

@@ -20,6 +20,7 @@ from ...protocol.worker_labels import (
     ON_CPU,
     OVERDUE,
     PATIENT,
+    RESPREADS,
     SERVED,
     SILENT,
     SYMPTOM,
@@ -287,6 +288,9 @@ class WorkerSets(NamedTuple):
         if self.outdated:
             # An update is running, and no worker is moved to a faster GPU during an update.
             return replicas
+
+        # Omit a worker that is to take the place of one in a crowded domain, until it is stable.
+        replicas = [observed for observed in replicas if observed.is_stable or RESPREADS not in observed.worker.labels]
 
         # Omit a new worker on a fast GPU that is meant to replace one on slower hardware, until it is stable.
         slowest_rank = max((observed.slowness_rank(role) for observed in replicas), default=0)

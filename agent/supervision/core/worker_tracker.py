@@ -86,6 +86,7 @@ class WorkerTracker:
             # The worker has been ready for long enough to prove that the command works, so end the backoffs.
             self._record_success(observed, now)
             self._failures.reset_cluster_backoff()
+            self._role.record_stable_worker(observed.revision)
             if self._role.matches_own_revision(observed.revision):
                 self._rollout.handle_stable_worker()
 

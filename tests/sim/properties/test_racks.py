@@ -171,3 +171,59 @@ def test_anti_affinity_lets_a_worker_migrate_to_a_gpu_node_in_its_own_rack(stop_
     world.power_off(world.machines[2])
     quiet(world).power_on(world.machines[2])
     assert (quiet(world).ready(), len(world.ended)) == (["n1", "n2"], 1), story(world)
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_workers_spread_again_after_drains_without_lowering_the_number_of_ready_ones(seeds):
+    moves = 0
+    for seed in seeds:
+        world = any_world(seed, "spread", drain_seconds=1.5)
+        for machine in world.chance.sample(world.machines, 2):
+            displaced, before = len(machine.processes), len(world.spread_moves)
+            world.drain(machine)
+            world.run(world.chance.uniform(30, 60))
+            machine.draining = False
+            assert_evenest(quiet(world))
+            assert len(world.spread_moves) - before <= displaced, story(world)
+        assert (world.fewest_serving, world.wrong_ends) == (world.count, []), story(world)
+        moves += len(world.spread_moves)
+    assert moves > len(seeds) / 3
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_moves_after_drains_end_under_faults_and_stop_only_surplus_workers(seeds):
+    for seed in seeds:
+        world = any_world(seed, "spread")
+        random_faults(world, 8, (*FAULTS, *["drain"] * 6, "broken", "compete"))
+        quiet(world, 100)
+        assert (len(world.ready()), len(world.running()), world.wrong_ends) == (world.count, world.count, []), story(
+            world
+        )
+
+
+def crowded_by(fault, **how):
+    """Returns a service whose two workers share rack a, after `fault` has emptied b."""
+    world = RackWorld(0, "ab", "spread", slots=[2, 2], count=2, **how)
+    world.run(25)
+    getattr(world, fault)(world.machines[1])
+    assert quiet(world).racks() == "aa", story(world)
+    world.machines[1].draining = False
+    world.power_on(world.machines[1])
+    world.fewest_serving = 2
+    return world
+
+
+def test_move_to_a_broken_node_after_a_drain_is_not_repeated():
+    world = crowded_by("drain")
+    world.machines[1].is_broken = True
+    world.run(2000)
+    assert (len(world.spread_moves), world.racks(), world.fewest_serving) == (1, "aa", 2), story(world)
+
+
+@pytest.mark.parametrize(
+    ("fault", "stop_first", "racks"), [("drain", False, "ab"), ("drain", True, "aa"), ("power_off", False, "aa")]
+)
+def test_only_a_worker_that_a_drain_has_displaced_moves_back_and_never_with_stop_first(fault, stop_first, racks):
+    world = crowded_by(fault, stop_first=stop_first)
+    world.run(200)
+    assert (world.racks(), world.fewest_serving) == (racks, 2), story(world)

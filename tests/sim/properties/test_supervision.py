@@ -141,7 +141,7 @@ def test_rolling_updates_under_faults_converge_on_the_latest_revision(seeds):
         lines = [machine.lines[-1] for machine in world.machines if machine.supervises]
         latest, _ = max(lines, key=lambda line: line[1].rank if line[1] else (0, ""))
         assert world.digests() == [latest.digest] * world.count, story(seed, world)
-        assert (len(world.ready()), world.wrong_ends) == (world.count, []), story(seed, world)
+        assert (len(world.ready()), world.wrong_ends, world.stale_starts) == (world.count, [], []), story(seed, world)
         given_up += len(world.given_up)
     assert given_up > len(seeds) / 10
 
@@ -182,6 +182,15 @@ def test_surviving_machine_runs_both_workers_after_the_other_machine_loses_power
     world.power_off(world.machines[0])
     world.run(25)
     assert world.ready() == ["n1", "n1"], story(0, world)
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_no_supervisor_starts_a_worker_from_before_a_restart_that_it_sees(seeds):
+    for seed in seeds[::4]:
+        world = settled(seed, **any_cluster(seed) | {"supervisors": 3})
+        random_faults(world, 8, (*FAULTS, "restart", "restart", "restart"))
+        run_until_quiet(world)
+        assert (len(world.ready()), world.wrong_ends, world.stale_starts) == (world.count, [], []), story(seed, world)
 
 
 def booted(seed):

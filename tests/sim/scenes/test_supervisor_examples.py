@@ -54,7 +54,10 @@ def test_supervisor_cut_off_from_the_cluster_manages_only_its_own_node():
 
 @pytest.mark.parametrize(
     ("digest", "end"),
-    [("broken", "n0: keeps 2 workers running"), ("good", "n0: this command is outdated by revision 1, so it only")],
+    [
+        ("broken", "n0: keeps 2 workers running"),
+        ("good", "n0: this command is outdated by revision 1, so it starts no"),
+    ],
 )
 def test_standby_takes_over_from_a_hung_supervisor_after_30_s(digest, end):
     world = settled(slots=(1, 1, 1, 1), count=2, supervisors=1)

@@ -1,6 +1,12 @@
 """Dask: a worker joins by a flag or a plugin, and an actor has its claim for as long as it lives."""
 
+from functools import partial
+
 import pytest
+from shoal.agent import supervise
+from shoal.agent.errors import BadArgument
+
+from tests.deadlines import PATIENCE
 
 pytest.importorskip("distributed", reason="Dask is not installed: pip install distributed")
 
@@ -36,6 +42,21 @@ def where(name):
 def end(name):
     end_actor(actors[name])
 """
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_supervisor_refuses_a_dask_actor_instead_of_retrying(agents, is_wrapped):
+    from shoal.agent.integrations.dask import create_actor
+
+    direct = partial(create_actor, None, object)
+    start = (lambda **keywords: direct(**keywords)) if is_wrapped else direct  # noqa: PLW0108
+    socket = agents("one", labels={"cpu_count": 2}).start().ready().socket
+    with (
+        pytest.raises(BadArgument, match="a Dask actor cannot be a supervised worker") as refusal,
+        supervise("counter", count=1, start=start, cpus=1, socket_path=socket) as supervisor,
+    ):
+        supervisor.wait(PATIENCE)
+    assert "ShoalCluster" in refusal.value.hint
 
 
 @pytest.mark.long

@@ -26,7 +26,7 @@ class ModelScene(Scene):
             if self.now > until:
                 return ""
             self.run()
-        _, node, _, within = self.starts[-1]
+        node, within = self.starts[-1].node_id, self.starts[-1].search
         return node or next(
             each for each in self.free if each not in within.excluded_nodes and within.only_node in (None, each)
         )

@@ -344,14 +344,14 @@ def test_changed_command_without_the_update_flag_only_logs_a_warning():
     assert scene.said("add --update") == 1
 
 
-def test_outdated_supervisor_launches_workers_only_when_no_other_supervisor_is_left():
+def test_supervisor_with_an_old_command_starts_no_worker_even_if_no_other_supervisor_is_left():
     others = [supervisor("me", 1), supervisor("z", 2, 2, revision=1, digest="new")]
     scene = Scene(3, new("a1"), supervisors=others, digest="old")
     assert scene.run(100) == []
     scene.supervisors = others[:1]
-    assert scene.run(5) == ["start b"], "the count of the update holds"
+    assert (scene.run(5), scene.said("so it starts no workers")) == ([], 1)
     scene.workers += [worker("b1"), new("c1"), new("d1")]
-    assert set(scene.run(60)) == {"withdraw 1", "end b1"}
+    assert set(scene.run(60)) == {"end b1"}, "the count of the update holds"
 
 
 @pytest.mark.parametrize(("failing", "ends"), [("a", []), ("d", ["end b1"])])

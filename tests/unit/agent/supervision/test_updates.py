@@ -144,7 +144,7 @@ def test_superseded_update_is_not_logged_as_done():
     assert "outdated by revision 2, so it stands by: the supervisor on z is active; " in scene.warnings[-1]
     scene.supervisors = scene.supervisors[:1]
     scene.run()
-    assert "outdated by revision 2, so it only replaces missing workers; " in scene.warnings[-1]
+    assert "outdated by revision 2, so it starts no workers; " in scene.warnings[-1]
 
 
 @pytest.mark.parametrize(("state", "ends"), [("ready", []), ("starting", ["end b1"])])
@@ -178,15 +178,13 @@ def test_supervisor_adopts_a_stable_revision_that_has_the_same_command(digest, t
     assert (scene.label("shoal.revision"), bool(scene.warnings)) == (number, digest == "old")
 
 
-@pytest.mark.parametrize(
-    ("count", "restart", "ran_before", "kept"), [(2, 0, True, 2), (6, 0, True, 6), (2, 1, True, 4), (2, 0, False, 4)]
-)
-def test_running_supervisor_adopts_the_count_of_an_update_with_the_same_command(count, restart, ran_before, kept):
+@pytest.mark.parametrize(("count", "ran_before", "kept"), [(2, True, 2), (6, True, 6), (2, False, 4)])
+def test_running_supervisor_adopts_the_count_of_an_update_with_the_same_command(count, ran_before, kept):
     me = supervisor("me", 1, 4, digest="new")
     scene = Scene(4, free="", supervisors=[me], digest="new")
     if ran_before:
         scene.run()
-    scene.supervisors = [me, supervisor("z", 2, count, revision=1, digest="new", restart=restart)]
+    scene.supervisors = [me, supervisor("z", 2, count, revision=1, digest="new")]
     scene.run()
     scene.supervisors = [me]
     scene.run()
@@ -204,17 +202,47 @@ def test_updated_worker_count_persists_after_the_updating_supervisor_exits():
         assert scene.label("count") == count
 
 
-@pytest.mark.parametrize("restart", [0, 1])
-def test_supervisor_that_adopts_an_update_does_not_log_that_the_updater_is_gone(restart):
+def test_supervisor_that_adopts_an_update_does_not_log_that_the_updater_is_gone():
     me = supervisor("me", 1, 4, digest="new")
     scene = Scene(4, free="", supervisors=[me], digest="new")
     scene.run()
-    updater = supervisor("z", 2, 2, revision=1, digest="new", restart=restart)
+    updater = supervisor("z", 2, 2, revision=1, digest="new")
     scene.supervisors = [me, updater]
     scene.run()
     scene.supervisors = [supervisor("me", 1, 4, revision=1, digest="new"), updater]
     scene.run()
-    assert scene.lines[-1] == f"keeps {4 if restart else 2} workers running"
+    assert scene.lines[-1] == "keeps 2 workers running"
+
+
+@pytest.mark.parametrize("revision", [None, Revision(1, "new")])
+def test_supervisor_from_before_a_restart_stands_by_and_later_starts_no_worker(revision):
+    me = supervisor("me", 1, 1, revision=revision.number if revision else 0, digest="new")
+    scene = Scene(1, new("a1") if revision else worker("a1"), supervisors=[me], revision=revision, digest="new")
+    scene.run()
+    restarted = {"revision": 2, "digest": "new", "restart": 2}
+    scene.supervisors = [me, supervisor("z", 2, 1, **restarted)]
+    assert (scene.show(worker("b1", **restarted), seconds=20), scene.core.role.is_active) == ([], False)
+    scene.supervisors = [me]
+    assert scene.show(seconds=60) == []
+    assert "outdated by revision 2, so it starts no workers; repeat it here with --update" in scene.warnings[-1]
+
+
+def test_supervisor_that_is_started_after_a_restart_takes_its_revision_from_the_workers():
+    scene = Scene(2, worker("a1", revision=2, digest="new", restart=2), free="b", digest="new")
+    assert (scene.run(), scene.warnings) == (["start b"], [])
+    assert scene.core.role.revision.worker_labels["shoal.restart"] == 2
+
+
+@pytest.mark.parametrize(("ready_s", "starts"), [(11, []), (5, ["start b"])])
+def test_newer_revision_is_remembered_after_its_last_worker_only_if_that_was_stable(ready_s, starts):
+    scene = Scene(1, new("a1"), free="b", digest="old")
+    assert scene.run(ready_s) == []
+    assert scene.show(seconds=2) == starts
+
+
+def test_update_of_the_count_keeps_an_earlier_restart_in_force():
+    view = ServiceView([worker("a1", revision=2, digest="new", restart=2)])
+    assert revision_for_update(ServiceSpec("w", 3, "new"), view, restart=False) == Revision(3, "new", restart_number=2)
 
 
 def test_outdated_supervisor_publishes_the_worker_count_of_the_latest_stable_revision():
@@ -285,9 +313,7 @@ def test_workers_of_the_same_or_an_unknown_command_are_no_cause_for_a_warning(la
     assert (scene.run(5), scene.warnings) == ([], [])
 
 
-OLD_STANDBY = (
-    "the standby on b has an old command, and would start it after a takeover; install the newer command there too"
-)
+OLD_STANDBY = "the standby on b has an old command, and cannot take over; repeat the update there"
 
 
 def test_update_warns_about_a_standby_with_an_old_command_once_the_revision_is_stable():
