@@ -269,7 +269,7 @@ _ANSWERS: dict[str, Check] = {
     "forget": MapSchema({"node_id": TEXT, "name": TEXT}),
     "cordon": _SCHEDULED,
     "uncordon": _SCHEDULED,
-    "drain": _SCHEDULED,
+    "drain": _SCHEDULED.with_fields({}, {"embedded": list_schema(TEXT)}),
     "weight": _SCHEDULED,
     "shutting_down": MapSchema({"jobs": INT}),
     **CLAIM_ANSWERS,

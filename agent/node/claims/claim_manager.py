@@ -414,6 +414,8 @@ class ClaimManager:
 
         The claim may still be active, or may have ended already.
         """
+        if (claim := self.ledger.get(claim_id)) is not None and claim.is_cancelled and not claim.is_graceful:
+            return claim.stop_reason
         return next((reason for stopped_id, reason in reversed(self._stop_reasons) if stopped_id == claim_id), "")
 
     def end_reason(self, claim_id: str) -> str:

@@ -1,5 +1,6 @@
 """The job commands and Python's `submit`, on two nodes of one machine. `tests/system/queue` has the faults."""
 
+import getpass
 import json
 import os
 import pickle
@@ -151,7 +152,8 @@ def test_cancel_by_claim_id_stops_an_exec_command_gracefully(shoal, lab):
     process = lab.start("--on", "away", "sh", "-c", PATIENT)
     assert process.stdout.readline() == b"up\n"
     assert shoal("cancel", lab.claims()[0]["claim_id"])[0] == 0
-    assert process.communicate(timeout=45) == (b"saving\nsaved\n", b"shoal: the job was cancelled\n")
+    out, err = process.communicate(timeout=45)
+    assert (out, err.decode()) == (b"saving\nsaved\n", f"shoal: the job was cancelled by {getpass.getuser()}@home\n")
     assert process.returncode != 0
 
 
