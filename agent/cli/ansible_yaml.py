@@ -4,6 +4,8 @@ import yaml
 
 # A line width that no value reaches, so that each value stays on one line.
 _LINE_WIDTH = 1 << 30
+# libyaml is faster, but pip builds PyYAML without it where there is no wheel.
+_SafeDumper: type[yaml.SafeDumper] = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
 class Text(str):
@@ -12,7 +14,7 @@ class Text(str):
     __slots__ = ()
 
 
-class _Dumper(yaml.CSafeDumper):
+class _Dumper(_SafeDumper):
     """Holds the representer of `Text`, which would otherwise be registered for the whole process."""
 
 

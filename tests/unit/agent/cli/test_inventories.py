@@ -1,3 +1,6 @@
+import subprocess
+import sys
+
 import yaml
 from shoal.agent.cli.inventories import format_ansible_inventory, format_mpi_hostfile
 
@@ -21,6 +24,15 @@ def test_ansible_inventory_preserves_label_types_and_special_characters():
         "ansible_host": "fd00::1", "shoal_node_id": f"{1:032x}", "shoal_rack_row": 2, "shoal_a": "7",
         "shoal_b": labels["b"], "shoal_c": True,
     }  # fmt: skip
+
+
+def test_ansible_inventory_is_the_same_without_libyaml():
+    rows = [row("no", 1, a="7", b='\U0001f41f\x85"\\', c=True, d="{{ lookup() }}", e="long " * 99)]
+    program = f"""import sys; sys.modules["yaml._yaml"] = None
+from shoal.agent.cli.inventories import format_ansible_inventory
+print(*format_ansible_inventory({rows!a}), sep="\\n")"""
+    printed = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert printed == "\n".join(format_ansible_inventory(rows)) + "\n"
 
 
 def test_an_empty_inventory_is_valid():
