@@ -70,6 +70,8 @@ class _KnownGpu:
     losses: int = 0
     is_listed: bool = True
     is_gone: bool = False
+    is_removed: bool = False
+    """True if the GPU was missing without an error at a scan that an operator asked for."""
     loss: str = ""
     """The fault message to show while the GPU is gone.
 
@@ -100,8 +102,9 @@ class _KnownGpu:
         # and longer before it is advertised again.
         is_listed = self.is_listed or losses < 2 or responding_for >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
-            self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
-        )
+            self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss="",
+            is_removed=False,
+        )  # fmt: skip
 
     def after_scan_missed_gpu(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         """Returns this GPU's history, updated after a scan has failed to find the GPU.
@@ -377,16 +380,18 @@ def _update_or_forget_missing_gpu(
     # GPU was removed on purpose.
     if fault is None and not is_planned and not is_operator_scan:
         fault_message = _describe_gpu_disappearance(scan, entry)
-    return attrs.evolve(entry.after_scan_missed_gpu(fault, now, is_planned=is_planned), loss=fault_message)
+    is_removed = entry.is_removed or (fault is None and not is_planned and is_operator_scan)
+    entry = entry.after_scan_missed_gpu(fault, now, is_planned=is_planned)
+    return attrs.evolve(entry, loss=fault_message, is_removed=is_removed)
 
 
 def _assign_unique_gpu_indexes(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
     """Gives each usable GPU an index that is unique on this node. A GPU keeps its index until it is gone.
 
     Small integrated GPUs get no index if the machine has a discrete GPU, even while that GPU is out of service. Work
-    that asks for a GPU on such a machine means the discrete GPU.
+    that asks for a GPU on such a machine means the discrete GPU, until that was removed on purpose.
     """
-    has_discrete_gpu = any(not entry.gpu.integrated for entry in entries)
+    has_discrete_gpu = any(not entry.gpu.integrated and not entry.is_removed for entry in entries)
     usable = [
         entry for entry in entries if not entry.is_gone and not (has_discrete_gpu and entry.gpu.is_hidden_by_card)
     ]

@@ -126,6 +126,19 @@ def test_integrated_gpu_can_be_claimed_only_on_a_machine_without_a_discrete_gpu(
     assert numbers(after(look(A, GRAPHICS), look(GRAPHICS))) == {}
 
 
+def test_integrated_gpu_can_be_claimed_after_a_reload_without_the_card_until_the_card_returns():
+    inventory = after(look(A, GRAPHICS), look(GRAPHICS)).with_scan_result(look(GRAPHICS), 20, skip_probation=True)
+    later = inventory.with_scan_result(look(GRAPHICS), 30)
+    assert numbers(inventory) == numbers(later) == {"0000:00:02.0": 0}
+    assert later.is_gone("GPU-a")
+    assert numbers(later.with_scan_result(look(A, GRAPHICS), 40)) == {"GPU-a": 0}
+
+
+def test_reload_does_not_replace_a_faulty_card_by_the_integrated_gpu():
+    faulty = look(GRAPHICS, cards=1, faults=[(0, Fault.LOST)])
+    assert numbers(after(look(A, GRAPHICS)).with_scan_result(faulty, 20, skip_probation=True)) == {}
+
+
 def test_a_hidden_gpu_stays_hidden_when_the_driver_renumbers():
     hidden = attrs.evolve(B, is_allowed=False)
     inventory = after(look(A, hidden), look(nvidia(0, "GPU-b")))
