@@ -357,6 +357,7 @@ class FakeMachine:
         value = self.description.get(path)
         return FileStatus(
             uid=stat.get("uid", 0),
+            gid=stat.get("gid"),
             mode=stat.get("mode", 0o100644 if isinstance(value, str) else 0o040755),
         )
 

@@ -12,7 +12,7 @@ from ..access.probe import NOT_FOUND_ERRORS, ProbeRun
 
 # The folders of unit files, in order of precedence.
 _UNIT_DIRECTORIES = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
-_DIRECTIVE = re.compile(r"^[ \t]*(Environment|EnvironmentFile)[ \t]*=(.*)", re.MULTILINE)
+_COMMENT_LINE = re.compile(r"^[ \t]*[#;].*\n?", re.MULTILINE)
 _UNIT_ASSIGNMENT = re.compile(r"\b(\w+)=[\"']?([^\s\"']*)")
 _FILE_ASSIGNMENT = re.compile(r"^[ \t]*(\w+)[ \t]*=[ \t]*[\"']?([^\s\"']*)", re.MULTILINE)
 
@@ -32,8 +32,9 @@ def read_unit_environment(probe: ProbeRun, unit: str) -> UnitEnvironment:
     """
     values: dict[str, list[str]] = {"Environment": [], "EnvironmentFile": []}
     for text in _unit_texts(probe, unit):
-        for directive, value in _DIRECTIVE.findall(text.replace("\\\n", " ")):
-            values[directive] = [*values[directive], value.strip()] if value.strip() else []
+        for directive, value in _service_settings(text):
+            if directive in values:
+                values[directive] = [*values[directive], value] if value else []
 
     variables = dict(pair for line in values["Environment"] for pair in _UNIT_ASSIGNMENT.findall(line))
     unreadable: list[str] = []
@@ -45,6 +46,19 @@ def read_unit_environment(probe: ProbeRun, unit: str) -> UnitEnvironment:
                 if error.errno not in NOT_FOUND_ERRORS:
                     unreadable.append(path)
     return UnitEnvironment(variables, tuple(unreadable))
+
+
+def _service_settings(text: str) -> Iterator[tuple[str, str]]:
+    """Yields the names and values in the `[Service]` sections of one file. systemd ignores them anywhere else."""
+    section = ""
+    # Comments go first, because a backslash at the end of one continues no line.
+    uncommented = _COMMENT_LINE.sub("", text.removeprefix("\N{BYTE ORDER MARK}").replace("\r\n", "\n"))
+    for line in map(str.strip, uncommented.replace("\\\n", " ").split("\n")):
+        name, equals, value = line.partition("=")
+        if line.startswith("["):
+            section = line
+        elif equals and section == "[Service]":
+            yield name.strip(), value.strip()
 
 
 def _unit_texts(probe: ProbeRun, unit: str) -> Iterator[str]:

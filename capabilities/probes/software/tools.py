@@ -224,9 +224,11 @@ def _program_path(found: Mapping[str, frozenset[str]], name: str) -> str | None:
 
 
 def _is_trusted_program(probe: ProbeRun, path: str) -> bool:
-    """Returns True if only root and this user can change the program."""
+    """Returns True if only root, root's group and this user can change the program."""
     try:
         status = probe.facades.status(path)
     except OSError:
         return False
-    return status.uid in root_and_own_uids() and not status.mode & 0o022
+    # conda-forge's programs have the mode 775, so root's own group may write too.
+    writable_by_others = 0o002 if status.gid == 0 else 0o022
+    return status.uid in root_and_own_uids() and not status.mode & writable_by_others

@@ -80,8 +80,8 @@ def test_ollama_host_variable_is_parsed_into_a_url(value, address):
         {"/proc/7/comm": "ollama\n", "/proc/7/cmdline": "ollama\0start\0", "/proc/7/environ": "OLLAMA_HOST=:8000\0"},
         {"/etc/systemd/system/ollama.service": '[Service]\nEnvironment="PATH=/bin" "OLLAMA_HOST=0.0.0.0:8000"\n'},
         {
-            "/etc/systemd/system/ollama.service": "Environment=OLLAMA_HOST=:1\n",
-            "/etc/systemd/system/ollama.service.d/override.conf": 'Environment="OLLAMA_HOST=127.0.0.1:8000"\n',
+            "/etc/systemd/system/ollama.service": "[Service]\nEnvironment=OLLAMA_HOST=:1\n",
+            "/etc/systemd/system/ollama.service.d/override.conf": '[Service]\nEnvironment="OLLAMA_HOST=:8000"\n',
         },
     ],
 )
@@ -273,8 +273,8 @@ def test_ollama_settings_come_from_the_systemd_unit_if_its_environment_is_unread
     ollama = Ollama(fake_machine)
     ollama.files = process(7, "ollama", "serve") | {
         "/proc/7/environ": environ,
-        "/etc/systemd/system/ollama.service": "Environment=OLLAMA_CONTEXT_LENGTH=1 OLLAMA_KV_CACHE_TYPE=q8_0\n",
-        "/etc/systemd/system/ollama.service.d/override.conf": 'Environment="OLLAMA_CONTEXT_LENGTH=16384"\n',
+        UNIT: "[Service]\nEnvironment=OLLAMA_CONTEXT_LENGTH=1 OLLAMA_KV_CACHE_TYPE=q8_0\n",
+        "/etc/systemd/system/ollama.service.d/override.conf": '[Service]\nEnvironment="OLLAMA_CONTEXT_LENGTH=16384"\n',
     }
     (model,) = ollama.stored({"a": INFO})
     assert (model.default_context, model.cache_type) == settings
@@ -306,9 +306,26 @@ def test_ollama_settings_follow_the_environment_files_of_its_unit(fake_machine, 
     assert (model.default_context, model.has_unknown_settings) == (context, is_unknown)
 
 
+@pytest.mark.parametrize(
+    ("drop_in", "context"),
+    [
+        ("Environment=OLLAMA_CONTEXT_LENGTH=2", 1),
+        ("[Unit]\nEnvironment=OLLAMA_CONTEXT_LENGTH=2", 1),
+        ("[service]\nEnvironment=", 1),
+        ("[Service]\nNice=1\n[Install]\nEnvironment=OLLAMA_CONTEXT_LENGTH=2", 1),
+        ("[Unit]\n [Service] \n# a comment \\\nEnvironment=A=b \\\n;another\n OLLAMA_CONTEXT_LENGTH=2", 2),
+        ("\N{BYTE ORDER MARK}[Service]\r\nEnvironment=A=b \\\r\n OLLAMA_CONTEXT_LENGTH=2\r\n", 2),
+    ],
+)
+def test_only_the_service_section_of_a_drop_in_sets_ollamas_variables(fake_machine, drop_in, context):
+    ollama = Ollama(fake_machine)
+    ollama.files = {UNIT: "[Service]\nEnvironment=OLLAMA_CONTEXT_LENGTH=1\n", f"{UNIT}.d/override.conf": drop_in}
+    assert ollama.stored({"a": INFO})[0].default_context == context
+
+
 def test_ollama_gives_a_serial_architecture_one_slot(fake_machine):
     ollama = Ollama(fake_machine)
-    ollama.files = {UNIT: "Environment=OLLAMA_NUM_PARALLEL=4\n"}
+    ollama.files = {UNIT: "[Service]\nEnvironment=OLLAMA_NUM_PARALLEL=4\n"}
     models = ollama.stored({"a": INFO, "b": {"general.architecture": "qwen3vl"}})
     assert [model.parallel for model in models] == [4, 1]
 

@@ -55,12 +55,14 @@ def test_docker_version_is_read_from_the_docker_socket(detected):
     assert detected(given | {"/usr/bin/docker": ""})["tool_docker_version"] == "28.0.1"
 
 
-@pytest.mark.parametrize(("uid", "mode"), [(0, 0o100777), (0, 0o100775), (4242, 0o100755)])
-def test_a_program_that_others_may_change_is_not_run(detected, uid, mode):
-    given = {"cmd:git --version": "git version 2.39.5\n", "call:os.stat(/usr/bin/git)": {"uid": uid, "mode": mode}}
-    facts = detected(given)
-    assert facts["tool_git"] is True
-    assert "tool_git_version" not in facts
+@pytest.mark.parametrize(
+    ("uid", "gid", "mode", "is_run"),
+    [(0, 0, 0o777, False), (0, 50, 0o775, False), (4242, 0, 0o755, False), (0, 0, 0o775, True)],
+)
+def test_a_program_is_run_only_if_no_other_user_may_change_it(detected, uid, gid, mode, is_run):
+    status = {"uid": uid, "gid": gid, "mode": 0o100000 | mode}
+    facts = detected({"cmd:git --version": "git version 2.39.5\n", "call:os.stat(/usr/bin/git)": status})
+    assert (facts["tool_git"], "tool_git_version" in facts) == (True, is_run)
 
 
 def test_mlx_lm_is_detected_from_its_server_executable(detected):
