@@ -4,12 +4,11 @@ import json
 import os
 import stat
 import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from .support.frozen_programs import executable_is_frozen_program
+from .support.interpreter import python_executable
 
 # Timeout for CUDA or HIP to initialise. Without NVIDIA's persistence daemon, that takes several seconds for each GPU.
 TRIAL_SECONDS = 60.0
@@ -26,7 +25,7 @@ def query_gpu_runtime(vendor: str, environment: Mapping[str, str]) -> dict[str, 
 
     If the child crashes or times out, the result has an `error` key.
     """
-    command = [sys.executable, "-I", os.fspath(Path(__file__).with_name("gpu_runtime.py")), vendor]
+    command = [python_executable(), "-I", os.fspath(Path(__file__).with_name("gpu_runtime.py")), vendor]
     child = subprocess.Popen(  # noqa: S603 - the program is the current Python interpreter
         command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace"
     )
@@ -55,7 +54,7 @@ def find_cuda_error(variables: Mapping[str, str]) -> str:
     Returns "" if CUDA works, or if a failure in this process would say nothing about the users' jobs.
     """
     try:
-        if executable_is_frozen_program() or _is_kept_from_uvm():
+        if _is_kept_from_uvm():
             return ""
         return error_of(query_gpu_runtime("nvidia", {**os.environ, **variables}))
     except OSError:

@@ -7,13 +7,13 @@ import contextlib
 import json
 import logging
 import os
-import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Unpack
 
 from distributed import Scheduler, Security, SpecCluster
 from distributed.deploy.spec import ProcessInterface
 
+from ...capabilities.support.interpreter import python_executable
 from ...capabilities.values.amounts import parse_size_mb, parse_thousandths
 from ..client import requests
 from ..errors import ShoalError
@@ -152,7 +152,7 @@ class ShoalCluster(SpecCluster):
 
         # Describe the job of one worker, and have the agent validate it now, before any worker is submitted.
         job_options = parse_job_options(
-            [sys.executable, "-m", "distributed.cli.dask_spec"],
+            [python_executable(), "-m", "distributed.cli.dask_spec"],
             env=os.environ | _worker_tls_environment(tls), name=name, time=time, ttl=ttl, lost_after=lost_after,
             require=require, requirement=requirement, node=node, avoid=avoid,
             **requests.build_resource_arguments(demand),

@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from ....capabilities.support.interpreter import find_python, python_executable
 from ... import forks
 from ...errors import BadConfiguration
 from ..model.plain import PlainValue
@@ -98,7 +99,7 @@ def remote_shell_command(flag: str) -> str:
 
 def shoal_command_line(*words: str) -> list[str]:
     """Returns a command line that runs this installation of shoal. `-P` keeps the working directory out of sys.path."""
-    return [sys.executable, "-P", "-m", "shoal.agent.cli", *words]
+    return [python_executable(), "-P", "-m", "shoal.agent.cli", *words]
 
 
 def client_command(variables: Variables) -> list[str]:
@@ -192,7 +193,7 @@ def stdin_lines_to_select_remote_python(python: str) -> bytes:
     """
     if not python.startswith("/") or "\n" in python:
         return b"\n\n"
-    path_to_verify = "" if python == sys.executable else python
+    path_to_verify = "" if python == find_python() else python
     return os.fsencode(f"{python}\n{path_to_verify}\n")
 
 
@@ -237,7 +238,7 @@ class SshProcess:
                 options.append("-oForwardX11=no")
             command = [*client_command(variables), *options, host, remote_shell_command(flag)]
             variables = _environment_without_ssh_prompts(variables)
-        elif os.path.exists(sys.executable) and os.path.exists(__file__):
+        elif os.path.exists(find_python()) and os.path.exists(__file__):
             command = shoal_command_line("exec", flag)
             self._uses_find_script = False
         else:

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from ...support.frozen_programs import executable_is_frozen_program
+from ...support.interpreter import python_executable
 from ...values.values import CapValue
 from . import programs
 from .reader import MIB, parse_int
@@ -105,10 +105,8 @@ def metal_memory_mb() -> int | None:
 @functools.cache
 def _default_metal_memory_limit_mb() -> int | None:
     """Runs `metal.py` in a subprocess to get Metal's default GPU memory limit. Returns None if that is not possible."""
-    if executable_is_frozen_program():
-        return None
     try:
-        result = programs.run([sys.executable, "-I", str(Path(__file__).with_name("metal.py"))])
+        result = programs.run([python_executable(), "-I", str(Path(__file__).with_name("metal.py"))])
     except OSError:
         return None
     return (parse_int(result.output) or 0) // MIB or None

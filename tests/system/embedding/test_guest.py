@@ -163,6 +163,6 @@ def test_agent_process_errors_are_raised_in_the_host_program(monkeypatch):
         first.show()
     with pytest.raises(BadConfiguration, match="expected a Config"):
         AgentProcess(settings()).start()
-    monkeypatch.setattr(sys, "executable", "false")
+    monkeypatch.setattr("shoal.agent.embedding.child_start.python_executable", lambda: "false")
     with pytest.raises(ShoalError, match="status 1 before it was ready"):
         AgentProcess(Config.of(settings())).start()

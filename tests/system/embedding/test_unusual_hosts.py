@@ -16,6 +16,7 @@ from fake_nvidia import FakeDriver, gpu
 from shoal.agent import AgentProcess, Config
 from shoal.agent.errors import UsageError
 from shoal.agent.jobs.queue.process.launch import launch_queue
+from shoal.agent.jobs.system.ssh import shoal_command_line
 
 from tests.deadlines import PATIENCE
 
@@ -127,6 +128,13 @@ def test_frozen_executable_refuses_to_spawn_an_agent_process_or_job_queue(
     assert "AgentThread" in caught.value.hint
     with pytest.raises(UsageError, match="frozen program"):
         launch_queue(str(tmp_path), "agent.sock")
+
+
+def test_host_that_embeds_python_starts_an_agent_process_and_its_queue_with_the_real_interpreter(monkeypatch):
+    monkeypatch.setattr(sys, "executable", "/bin/false")
+    with AgentProcess(Config.of(SETTINGS)) as agent:
+        assert agent.show().name == "guest"
+    assert subprocess.check_output(shoal_command_line("--version"), text=True).startswith("shoal")
 
 
 def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkeypatch):

@@ -58,7 +58,7 @@ def _parse_positive_count(text: str) -> int:
     return number
 
 
-def _parse_time_limit(text: str) -> int | None:
+def parse_time_limit(text: str) -> int | None:
     """Returns a Slurm time limit in seconds, or None for no limit."""
     if text.lower() in ("unlimited", "infinite", "-1"):
         return None
@@ -205,7 +205,7 @@ PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
     "open-mode": _parse_open_mode,
     "nodes": lambda text: _parse_positive_count(text.partition("-")[0]),
     "gres": _parse_generic_resources,
-    "time": _parse_time_limit,
+    "time": parse_time_limit,
     "array": split_array_ranges_and_limit,
     "signal": _parse_signal_directive,
     "export": _parse_exports,
