@@ -14,18 +14,13 @@ from ..requirement.form_terms import FormTerm, Unquoted
 from ..requirement.patterns import Glob
 from ..requirement.terms import AnyOf, Constraint, HasLabel, MaxInt, MinInt, Not, OneOf, negate_terms
 from ..values.amounts import AmountError
+from ..values.devices import NVIDIA_FAMILIES, nvidia_family
 from ..values.errors import short_repr
 from ..values.synonyms import NVIDIA_PREFIX
 
 _COMPUTE, _DRIVER = "gpu_compute_capability", "nvidia_driver"
 # The compute capabilities from 2.0 to 29.99, as the label stores them. NVML supports no older GPU.
 _CAPABILITIES = range(200, 3000)
-# Maps each compute capability at which NVIDIA's label changes to its new value.
-_FAMILIES = {
-    100: "tesla", 200: "fermi", 300: "kepler", 400: "undefined", 500: "maxwell", 600: "pascal", 700: "volta",
-    705: "turing", 800: "ampere", 809: "ada-lovelace", 900: "hopper", 1000: "blackwell", 1100: "undefined",
-    1200: "blackwell", 1300: "undefined",
-}  # fmt: skip
 _MAX_DIGITS = 9
 _FAMILY, _MAJOR, _MINOR = (f"{NVIDIA_PREFIX}gpu.{name}" for name in ("family", "compute.major", "compute.minor"))
 # Maps NVIDIA's keys, the deprecated ones too, to their part of the driver's version.
@@ -60,8 +55,8 @@ def _check_term(term: SelectorTerm) -> None:
     if term.operator in (">", "<") and (key == _FAMILY or part not in (None, "major")):
         raise AmountError(problem=f"shoal cannot order {key}", hint=f"write a requirement such as {example}")
     for value in term.values:
-        if key == _FAMILY and value not in _FAMILIES.values():
-            hint = "the families are " + ", ".join(dict.fromkeys(_FAMILIES.values()))
+        if key == _FAMILY and value not in NVIDIA_FAMILIES.values():
+            hint = "the families are " + ", ".join(dict.fromkeys(NVIDIA_FAMILIES.values()))
             raise AmountError(problem=f"{key} is never {short_repr(value)}", hint=hint)
         if key != _FAMILY and part != "full" and not (value.isdecimal() and len(value) <= _MAX_DIGITS):
             problem = f"expected a whole number for {key}, got {short_repr(value)}"
@@ -86,7 +81,7 @@ def _capability_ranges(term: SelectorTerm) -> list[Constraint]:
     def is_named(capability: int) -> bool:
         if term.key == _MAJOR:
             return term.names(str(capability // 100))
-        return term.names(_FAMILIES[max(start for start in _FAMILIES if start <= capability)])
+        return term.names(nvidia_family(capability))
 
     return _any_of([_range_terms(list(run)) for named, run in groupby(_CAPABILITIES, is_named) if named])
 

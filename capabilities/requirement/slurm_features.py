@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ..record.record import NodeCapabilities
-from ..values.devices import model_matches_name
+from ..values.devices import DeviceGroup, model_matches_name, nvidia_family
 from .requirement import PlacementRequirement
 from .terms import AnyOf, Constraint, Devices, IsTrue, MinInt, OneOf
 
@@ -42,14 +42,29 @@ def requirement_for_features(
     return PlacementRequirement(alternatives[0] if len(alternatives) == 1 else [AnyOf(alternatives)])
 
 
+def models_of_gpu_type(groups: Iterable[DeviceGroup], gpu_type: str) -> frozenset[str]:
+    """Returns the GPU models that a type of Slurm means: a model such as `a100`, or a family such as `volta`."""
+
+    def is_of_family(gpu: DeviceGroup) -> bool:
+        if gpu.vendor != "nvidia" or gpu.mig:
+            return False
+        family = nvidia_family(gpu.compute or 0)
+        return gpu_type.lower() in {"nvidia", family, *family.split("-")} - {"undefined"}
+
+    return frozenset(
+        gpu.model
+        for gpu in groups
+        if gpu.kind == "gpu" and gpu.model and (model_matches_name(gpu.model, gpu_type) or is_of_family(gpu))
+    )
+
+
 def _meanings(feature: str, nodes: Sequence[NodeCapabilities]) -> list[_Meaning]:
     """Returns what a feature can stand for here: a true label, a CPU's instruction set, any GPU, or a GPU type."""
     keys = {feature, _CPU_FEATURE_PREFIX + feature.lower()}
     meanings: list[_Meaning] = [IsTrue(key) for key in sorted(keys) if any(key in node.labels for node in nodes)]
     if feature.lower() == "gpu":
         return [*meanings, MinInt("gpu_count", 1)]
-    models = {group.model for node in nodes for group in node.devices if group.kind == "gpu" and group.model}
-    if matching := frozenset(model for model in models if model_matches_name(model, feature)):
+    if matching := models_of_gpu_type((group for node in nodes for group in node.devices), feature):
         meanings.append(matching)
     return meanings
 

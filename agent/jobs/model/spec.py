@@ -39,6 +39,8 @@ IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
 JOB_NUMBER_VARIABLE = b"SHOAL_JOB_NUMBER"
 # `scontrol requeue` in a Slurm script creates this file in SHOAL_TMPDIR, so that the job does not count as done.
 REQUEUE_MARKER_FILE = "requeued"
+# The variables that tell a Slurm script the size of its whole node.
+WHOLE_NODE_VARIABLES = ("SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE", "SLURM_MEM_PER_NODE", "SLURM_GPUS_ON_NODE")
 # When one job starts another, the new job must not inherit these variables, because they describe the parent job.
 _PARENT_JOB_VARIABLES = frozenset(
     b"SHOAL_" + name
@@ -272,12 +274,8 @@ def _thread_variables_of_one_process(assigned: Mapping[str, str]) -> dict[str, s
 
 def _slurm_amount_variables(claim: ClaimRow) -> dict[str, str]:
     """Returns Slurm's variables for the size of a whole node, which is not known when the script is submitted."""
-    amounts = {
-        **dict.fromkeys(("SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"), int(claim["cpus"])),
-        "SLURM_MEM_PER_NODE": claim["memory_mb"],
-        "SLURM_GPUS_ON_NODE": len(claim["gpus"]),
-    }
-    return {name: str(amount) for name, amount in amounts.items() if amount}
+    amounts = int(claim["cpus"]), int(claim["cpus"]), claim["memory_mb"], len(claim["gpus"])
+    return {name: str(amount) for name, amount in zip(WHOLE_NODE_VARIABLES, amounts, strict=True) if amount}
 
 
 def requests_no_resources(request: Mapping[str, Any]) -> bool:

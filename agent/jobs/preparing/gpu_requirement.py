@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from ....capabilities.language.parser import parse_requirement
 from ....capabilities.requirement import gpu_constraints
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....capabilities.requirement.slurm_features import requirement_for_features
+from ....capabilities.requirement.slurm_features import models_of_gpu_type, requirement_for_features
 from ....capabilities.requirement.terms import OneOf
-from ....capabilities.values.devices import DeviceGroup, model_matches_name
+from ....capabilities.values.devices import DeviceGroup
 from ....capabilities.values.errors import RequirementError
 from ...client.client import Client
 from ..model.options import JobOptions
@@ -41,8 +41,7 @@ def options_restricted_to_gpu_type(agent: Client, options: JobOptions, gpu_type:
 
     Returns None if no node for the job has such a GPU.
     """
-    gpus = _candidate_gpus(agent, options)
-    models = sorted({gpu.model for gpu in gpus if gpu.model and model_matches_name(gpu.model, gpu_type)})
+    models = sorted(models_of_gpu_type(_candidate_gpus(agent, options), gpu_type))
     if not models:
         return None
     restricted = gpu_constraints.with_gpu_condition(_parsed_requirement(options), OneOf("model", models))

@@ -7,9 +7,9 @@ import pytest
 from shoal.agent.cli.requirement_hints import gpu_hints_for_job
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.preparing.gpu_programs import thread_oversubscription_hints
-from shoal.agent.jobs.preparing.gpu_requirement import model_matches_name
 from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities
+from shoal.capabilities.values.devices import model_matches_name
 
 CARDS = {"old": ("tesla-p40", 601), "new": ("a100-sxm4-80gb", 800)}
 VLLM = "vllm serve Qwen/Qwen3-4B"

@@ -3,14 +3,17 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.errors import UsageError
+from shoal.agent.errors import Refused, UsageError
+from shoal.agent.jobs.claiming.agent_client import JobClient
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 
+COMPUTE = {"tesla-v100-pcie-32gb": 700, "tesla-t4": 705, "a100-sxm4-80gb": 800, "a100-pcie-40gb": 800}
+
 
 def machine(*models, **labels):
-    gpus = [DeviceGroup(kind="gpu", model=model) for model in models]
+    gpus = [DeviceGroup(kind="gpu", vendor="nvidia", model=model, compute=COMPUTE[model]) for model in models]
     return NodeCapabilities(labels | ({"gpu_count": len(gpus)} if gpus else {}), gpus)
 
 
@@ -67,6 +70,9 @@ def nodes_of(submission):
         ("-C a100|hsw&ssd", "volta"),
         ("-C a100|(hsw&ssd)", "volta ampere mixed"),
         ("-C a100&80gb&gpu", "ampere"),
+        ("-C turing|ada", "mixed"),
+        ("--gres=gpu:volta:1", "volta"),
+        ("-C nvidia -G Ampere:1", "ampere mixed"),
         ("-C AVX512", "new"),
         ("-C a100|v100 --gres=gpu:a100:1", "ampere mixed"),
         ("-C hsw -x volta", "new"),
@@ -103,3 +109,9 @@ def test_constraint_does_not_excuse_an_unknown_node(submit):
 def test_whole_node_and_whole_cores_are_kept_from_older_nodes_and_queues(submit, line):
     batch = submit(line).batch
     assert (len(batch.spec.required_features), batch.min_queue_release) == (1, "0.19.0")
+
+
+def test_older_agent_is_named_as_the_cause():
+    agent = SimpleNamespace(hello=lambda: {"version": "0.18.0"})
+    with pytest.raises(Refused, match=r"your agent has the older release 0\.18\.0; upgrade it to 0\.19\.0"):
+        JobClient.dry_run_request(agent, {"features": ["submit", "whole_node"]})
