@@ -12,8 +12,7 @@ from ...capabilities.values.quoting import quote
 
 # People name few of the detected labels, and many are everyday words, such as `kernel` and `container`.
 _UNNAMED = frozenset(key for key in LABELS if not re.fullmatch(r"distro|cloud|gpu_name|tool_\w+_version", key))
-# Maximum number of labels whose words are cached, and of the changes for which outdated words are kept.
-_MAX_KEPT = 4096
+_MAX_CHANGES = 4096  # for which outdated words are kept
 
 
 class ClusterWords:
@@ -29,7 +28,7 @@ class ClusterWords:
         return self._terms
 
     def with_node_changed(self, node: object) -> ClusterWords:
-        if self._terms is None or self._changes >= _MAX_KEPT:
+        if self._terms is None or self._changes >= _MAX_CHANGES:
             return ClusterWords()
         return ClusterWords(self._terms | terms_by_word([node]), self._changes + 1)
 
@@ -38,14 +37,23 @@ def terms_by_word(nodes: Iterable[Any]) -> dict[str, str]:
     """Returns the term for each word. `node box`, `rack b` and `tool_x` serve where the word alone may be prose."""
     nodes = list(nodes)
     tables = [record.labels for node in nodes if (record := getattr(node, "capabilities", None)) is not None]
-    labels = ((key, value) for key in set[str]().union(*tables) - _UNNAMED for value in {t.get(key) for t in tables})
-    terms = {word: term for key, value in labels if value is not None for word, term in _words_of_label(key, value)}
-    names = {name.lower(): f"node.name={name}" for node in nodes if isinstance(name := getattr(node, "name", 0), str)}
-    return terms | names | {f"node {name}": term for name, term in names.items()}
+    terms: dict[str, str] = {}
+    for key in sorted(set[str]().union(*tables) - _UNNAMED):
+        terms |= _terms_of_label(key, frozenset([table.get(key) for table in tables]))
+    return terms | _terms_of_names(tuple([getattr(node, "name", None) for node in nodes]))
 
 
-@functools.lru_cache(_MAX_KEPT, typed=True)
-def _words_of_label(key: str, value: object) -> list[tuple[str, str]]:
+@functools.lru_cache(maxsize=2)
+def _terms_of_names(names: tuple[object, ...]) -> dict[str, str]:
+    return {f"{lead}{n.lower()}": f"node.name={n}" for n in names if isinstance(n, str) for lead in ("", "node ")}
+
+
+@functools.lru_cache(maxsize=64)  # the library's callers pass the same nodes again and again
+def _terms_of_label(key: str, values: frozenset[object]) -> dict[str, str]:
+    return dict(pair for value in values - {None} for pair in _words_of_value(key, value))
+
+
+def _words_of_value(key: str, value: object) -> list[tuple[str, str]]:
     """Returns the lower-case words for a label, with their terms. A term that ends with `=` lacks its value."""
     if program := re.fullmatch(r"tool_(\w+)_version", key):
         return [(program[1], f"{key}=")]

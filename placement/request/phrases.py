@@ -44,8 +44,7 @@ class Phrase(NamedTuple):
     """The nearby words that make a need doubtful, such as `if` or `total`."""
     is_term: bool = False
     """True if the text is in the requirement language. It then keeps its letter case."""
-    is_only_word: bool = False
-    """True if the whole description is this one word."""
+    is_only_word: bool = False  # of the whole description
 
     @property
     def is_setting(self) -> bool:
