@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
@@ -89,4 +90,13 @@ def start_as_thread(run: Callable[[Slot], object], hosting: Hosting) -> RunningH
 def start_as_task(run: Callable[[AsyncSlot], Awaitable[object]], loop: EventLoop, hosting: Hosting) -> RunningHost:
     slot, bridge = AsyncSlot(hosting, loop), EventLoopThreadBridge(loop)
     outcome = start_in_thread(THREAD_NAME, lambda: bridge.run_from_thread(run(slot)))
-    return RunningHost(outcome, partial(loop.call_soon, slot.lost.set), bridge.cancel)
+
+    def set_lost() -> None:
+        if loop.is_trio:
+            slot.lost.set()
+        else:
+            # asyncio leaves a connection hanging if its server is closed right after accepting it. A timer runs after
+            # the loop's accepts, so a `run` that closes its server at `lost` wakes up once they are complete.
+            asyncio.get_running_loop().call_later(0, slot.lost.set)
+
+    return RunningHost(outcome, partial(loop.call_soon, set_lost), bridge.cancel)

@@ -5,6 +5,7 @@ import contextlib
 import grp
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -186,6 +187,33 @@ def test_a_slot_whose_async_health_check_fails_is_hosted_again(box):
             first = await pool.owner("key", PATIENCE)
             assert await asyncio.wait_for(reasons.get(), PATIENCE) == "it fails its health check"
             assert (await pool.owner("key", PATIENCE)).instance != first.instance
+
+    asyncio.run(main())
+
+
+def test_a_connection_that_arrives_together_with_lost_is_not_left_hanging(box, client, eventually):
+    slots, connections = [], asyncio.Queue()
+
+    def receive(_reader, writer):
+        writer.close()
+        connections.put_nowait(writer)
+
+    async def serving_host(slot):
+        slots.append(slot)
+        with contextlib.closing(await asyncio.start_server(receive, "127.0.0.1", 0)) as server:
+            await slot.ready(str(server.sockets[0].getsockname()[1]))
+            await slot.lost.wait()
+
+    async def main():
+        async with aio.Client(str(box.socket)) as shoal, shoal.pool("pool", slots=1, run=serving_host) as pool:
+            owner = await pool.owner("key", PATIENCE)
+            await asyncio.sleep(0.2)
+            # Keep the loop busy until both events are pending.
+            with socket.create_connection(("127.0.0.1", int(owner.handle))):
+                client.cancel(owner.claim_id)
+                eventually(lambda: slots[0].lost_reason, "the loss")
+                time.sleep(0.2)  # noqa: ASYNC251
+                await asyncio.wait_for(connections.get(), PATIENCE)
 
     asyncio.run(main())
 
