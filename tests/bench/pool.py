@@ -4,8 +4,9 @@
 
 Four agents run as processes with the default timers, three of them with a member. `--agents` takes the `bin` directory
 of another release for them. A caller on the fourth writes to one key of each slot all the time. A *stall* is the
-longest time between two replies for the key whose holder fails. A power cut is SIGSTOP for the agent and the member, so
-that they answer nothing and refuse nothing. Its floor is the time until the caller's agent declares the node dead.
+longest time between two replies for the key whose holder fails. A power cut is SIGSTOP for the agent, so that it
+answers nothing and refuses nothing, and SIGKILL for the member. Its floor is the time until the caller's agent declares
+the node dead. The store is in /dev/shm, so that the stalls do not include the disk's.
 
 The other rows use `shoal.testing.cluster`. The script prints each figure beside its limit, and exits with 1 if one is
 missed. The limits of times apply to an idle machine.
@@ -139,8 +140,8 @@ async def measure_faults(machines, desk, rounds):
 
     async def measure_round(name, machine):
         def cut_power():
-            for process in (machine.agent, machine.member):
-                process.send_signal(signal.SIGSTOP)
+            machine.agent.send_signal(signal.SIGSTOP)
+            machine.kill_member()
             stalls.setdefault("detection", []).append(until(lambda: desk.show(name).state == "dead"))
 
         with Client(machine.socket) as client:
@@ -151,8 +152,8 @@ async def measure_faults(machines, desk, rounds):
         machine.start_member()
         await settle()
         stalls.setdefault("cut", []).append(await stall_after(cut_power, name))
-        for process in (machine.agent, machine.member):
-            process.send_signal(signal.SIGCONT)
+        machine.agent.send_signal(signal.SIGCONT)
+        machine.start_member()
         await asyncio.sleep(2)
         await settle()
 
@@ -260,7 +261,7 @@ def main():
         del os.environ[name]
     os.environ["COUNTERS_SECRET"] = os.urandom(16).hex()
     print(f"load average {os.getloadavg()[0]:.1f} on {os.process_cpu_count()} cores")
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory, contextlib.chdir(directory):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, contextlib.chdir(directory):
         sys.path.insert(0, directory)
         Path("empty.toml").touch()
         write_the_guides_files()
