@@ -25,7 +25,7 @@ OTHER_ENTRIES = {
     "rank or measure nodes, and exclude none": """library rank_candidates, library compute_task_fit_score,
         library headroom, library min_free_ram_for_node""",
     "are covered by a method": """call claim, call claim_held, call place_claim, call reserve_held, function supervise,
-        command supervise""",
+        command supervise, method pool""",
 }
 OTHER_OPTIONS = {
     "are other names of covered options": """situation count on resource tool min_free_ram rank file fallback""",
@@ -42,7 +42,7 @@ OTHER_OPTIONS = {
     "change how needs are estimated": """workload_class class literally context context_tokens without takes_turns alone
         gpu_memory_shown""",
     "are set only by shoal": """least_speed waking work user reading avoids_graphics is_plain_vllm
-        implied_terms features job_user released""",
+        implied_terms features job_user released whole_cores whole_node""",
     "need nodes in a special state, and have their own tests": "strict time time_s generation gpu named_gpus",
     "are covered by test_refused.py": "skip_unclear",
 }

@@ -221,10 +221,9 @@ async def test_warnings_go_to_standard_error(shoal, cluster):
     assert "hears no other node" in err
 
 
-@pytest.mark.parametrize("option", ["--require=!zoone=a", "--prefer=zoone=a", "--fallback=zoone=a"])
+@pytest.mark.parametrize("option", ["--require=lacks(zoone)", "--prefer=zoone=a", "--fallback=zoone=a"])
 @pytest.mark.parametrize("command", [("place", "x"), ("find",)])
 async def test_misspelled_label_gets_a_warning_even_when_a_node_fits(shoal, cluster, command, option):
-    option = option.replace("!zoone=a", "!zoone")
     arguments = [option.partition("=")[2]] if command == ("find",) and "--require" in option else [option]
     code, out, err = await shoal(*command, *arguments, "-o", "name")
     assert (code, out != "") == (0, True)
