@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-# To test the package on Debian 13: SHOAL_TEST_DEBIAN=trixie pytest -m big tests/system/debian/test_package*.py
+# To test the package on Debian 13: SHOAL_TEST_DEBIAN=trixie pytest -m big tests/system/debian/test_package.py
 # Ubuntu 24.04 is `noble`, and needs the package ubuntu-keyring.
 RELEASE = os.environ.get("SHOAL_TEST_DEBIAN", "bookworm")
 PACKAGES = "systemd,systemd-sysv,libpam-systemd,dbus,python3,python3-venv,procps,iproute2"
@@ -51,7 +51,7 @@ def make_tree(tree, *more):
     # Tell dpkg to skip fsync, because these files need not survive a power loss.
     options = ["--variant=minbase", f"--include={','.join((PACKAGES, *more))}", "--dpkgopt=force-unsafe-io"]
     if RELEASE == "noble":
-        options.append("--components=main,universe")
+        options += ["--components=main,universe", "--include=apt"]
     command = ["mmdebstrap", "-q", *options, RELEASE, str(tree)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
     return f"no Debian can be made here: {done.stderr.strip()[-200:]}" if done.returncode else ""
