@@ -60,6 +60,8 @@ class _KeyRequest:
         owner, hint = self._find_owner(), None
         if owner is not None and self._error is not None:
             problem = f"its owner on {owner.node} has not answered ({type(self._error).__name__})"
+            if owner.instance == self._silent_owner:
+                hint = "after a timeout, only a new owner is asked; to ask again, raise ConnectionError in `send`"
         else:
             problem, hint = "it has no owner", self._follower.describe_vacancy()
         text = f"the key {self._key!r} of the pool {self._follower.name}: {problem} after {self._timeout:g} s"
@@ -80,7 +82,11 @@ class Pool:
         return owner
 
     def call[T](self, key: str, send: Callable[[Worker], T], timeout: float | None = 60.0) -> T:
-        """Returns `send(owner)`, and retries if the connection fails. `send` needs a timeout of its own."""
+        """Returns `send(owner)`, and retries if the connection fails. `send` needs a timeout of its own.
+
+        A ConnectionError or EOFError is retried soon. After a timeout or an unreachable host, only a new owner gets the
+        request. Other errors reach the caller. Raises DeadlinePassed after `timeout` seconds.
+        """
         request = _KeyRequest(self._follower, key, timeout)
         while True:
             if (owner := request.owner_to_try()) is not None:
@@ -93,7 +99,7 @@ class Pool:
 
 
 class AsyncPool:
-    """A pool, as `async with client.pool(...)` gives it. See `Pool` for the methods."""
+    """A pool, as `async with client.pool(...)` gives it."""
 
     # ruff: noqa: ASYNC109 - the timeout does not cancel `send`, and gives an error that names the cause
 
@@ -101,6 +107,7 @@ class AsyncPool:
         self._follower, self._loop = follower, running_loop()
 
     async def owner(self, key: str, timeout: float | None = 60.0) -> Worker:
+        """Returns the worker that hosts the key's slot, from memory. Waits while the slot is vacant."""
         await self._loop.checkpoint()
         request = _KeyRequest(self._follower, key, timeout)
         while (owner := request.owner_to_try()) is None:
@@ -108,6 +115,10 @@ class AsyncPool:
         return owner
 
     async def call[T](self, key: str, send: Callable[[Worker], Awaitable[T]], timeout: float | None = 60.0) -> T:
+        """Returns `await send(owner)`, and retries as `Pool.call` does. `send` needs a timeout of its own.
+
+        A ConnectionError or EOFError is retried soon, and a timeout only at a new owner.
+        """
         await self._loop.checkpoint()
         request = _KeyRequest(self._follower, key, timeout)
         while True:

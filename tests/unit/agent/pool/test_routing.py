@@ -103,6 +103,15 @@ def test_a_request_that_timed_out_is_repeated_only_at_a_new_owner(call, follower
     assert asked == [OLD, NEW]
 
 
+def test_the_deadline_explains_why_a_timeout_was_not_retried(call):
+    def send(_owner):
+        raise TimeoutError
+
+    with pytest.raises(DeadlinePassed) as raised:
+        call(send, 0.02)
+    assert "only a new owner" in raised.value.hint
+
+
 def test_the_deadline_names_the_pool_and_the_cause(call, follower):
     def send(_owner):
         raise EOFError
