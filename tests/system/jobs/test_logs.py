@@ -1,9 +1,13 @@
 """`shoal logs` and `Job.log`: whose bytes they give, and what they say beside them."""
 
 import json
+import os
 import resource
+import subprocess
 import sys
+from pathlib import Path
 
+import pages
 import psutil
 import pytest
 from shoal.agent import submit
@@ -151,3 +155,28 @@ def test_json_log_output_keeps_utf8_characters_that_span_two_chunks(logs, tmp_pa
     (tmp_path / "bars").write_bytes(text.encode() + b"\xe2\x96")
     assert (job := shell("cat bars")).wait(45)
     assert json.loads(logs(job, "-o", "json")[0]) == {"text": text + "\N{REPLACEMENT CHARACTER}"}
+
+
+@pytest.mark.needs("jq", "fuser")
+def test_documented_command_deletes_old_logs_but_not_those_of_running_jobs(logs, lab, tmp_path, eventually):
+    def log_of(job):
+        eventually(lambda: job.tasks()[0]["log"] and job.log() == "up\n", "the job's line")
+        return Path(job.tasks()[0]["log"])
+
+    old, recent = shell("echo up"), shell("echo up")
+    assert (old.wait(45), recent.wait(45)) == (True, True)
+    silent = shell(f"echo up; {UNTIL_GO}")
+    elsewhere = submit(["echo", "up"], node="away")  # `fuser` would not see a process of another machine
+    assert elsewhere.wait(45)
+    for job in (old, silent, elsewhere):
+        os.utime(log_of(job), (0, 0))
+
+    (example,) = pages.left_to(__file__, "docs/guides/operate.md")
+    script = example.text.replace("~/.local/state", '"$XDG_STATE_HOME"')
+    script = script.replace("shoal status", f"{sys.executable} -m shoal status")
+    paths = [log_of(job) for job in (old, recent, silent, elsewhere)]
+    subprocess.run(["sh", "-ec", script], check=True)
+
+    assert [path.exists() for path in paths] == [False, True, True, True]
+    (tmp_path / "go").touch()
+    assert silent.wait(45)
