@@ -2,6 +2,7 @@
 
 import importlib.util
 
+import pages
 import pytest
 
 pytestmark = [
@@ -40,9 +41,15 @@ def check(output, size, number):
     assert {result[3] for result in results} == {"beta", "gamma"}
 
 
-@pytest.mark.parametrize(("launcher", "gpus"), [("python", 1), ("torchrun", 1), ("torchrun", 2)])
-def test_exec_runs_distributed_pytorch_on_two_nodes(site, launcher, gpus):
-    check(site.alpha.run(f"shoal exec --gpus {gpus} {TWO_NODES} -- {launcher} train.py a 10").stdout, 2 * gpus, 10)
+@pytest.mark.parametrize("launcher", ["python", "torchrun"])
+def test_exec_runs_distributed_pytorch_on_two_nodes(site, launcher):
+    check(site.alpha.run(f"shoal exec --gpus 1 {TWO_NODES} -- {launcher} train.py a 10").stdout, 2, 10)
+
+
+def test_documented_torchrun_command_starts_two_ranks_on_each_of_two_nodes(site):
+    (example,) = pages.left_to(__file__, "docs/guides/jobs.md")
+    (command,) = example.commands
+    check(site.alpha.run(f"{command.replace(' -- ', ' --avoid alpha -- ')} a 10").stdout, 4, 10)
 
 
 @pytest.mark.parametrize("launchers", [("python", "python"), ("torchrun", "torchrun")], ids=["env", "torchrun"])
