@@ -12,6 +12,7 @@ PRODUCT = ("agent", "capabilities", "gossip", "placement")
 WORD = re.compile(r"--[a-z][\w-]*|[A-Za-z_]\w+")
 # The last manual shows these as values in its examples, or as words of its tests. The source has them by chance.
 NOT_OUR_NAMES = {"GbE", "a1", "app_version", "b1", "error_streaks", "fencing_token", "hourly", "same_cluster"}
+NOT_OUR_NAMES |= {"Replaced"}
 # The last manual listed these vendors among the accelerator labels, but no probe has ever set them.
 NOT_OUR_NAMES |= {"cerebras", "moore_threads"}
 
