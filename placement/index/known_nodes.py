@@ -21,7 +21,7 @@ class IndexedNodes:
     def __init__(self, index: Index, own_keys: frozenset[str] = frozenset()) -> None:
         self._index = index
         self._own_keys = own_keys
-        self.has_read_other_labels = False
+        self.has_read_other_labels: bool = False
 
     def label_index(self, key: str) -> LabelIndex:
         return self._index.facets.index_for_label(key, LabelIndex.build)

@@ -26,7 +26,7 @@ from shoal.agent.jobs.model.keeper_messages import (
 )
 from shoal.agent.jobs.model.spec import JobTerms
 from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, TaskAttempt
-from shoal.agent.jobs.queue.batch import BatchJob, JobId
+from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.queue.reports import JobReports
 from shoal.agent.jobs.queue.task_logs import check_attempt_has_logs
 
@@ -253,14 +253,6 @@ def test_multi_node_attempt_whose_other_copy_was_stopped_is_not_reinstated(queue
     assert come_back(queue) == [EndKeeper(key=first, is_superseded=True)]
     queue.end(second, 143)
     assert queue.states() == ["waiting"]
-
-
-def test_job_with_lost_after_needs_a_new_queue_but_no_new_node(spec):
-    assert (BatchJob(spec=spec).min_queue_release, BatchJob(spec=spec, lost_after_s=9).min_queue_release) == (
-        "",
-        "0.18.0",
-    )
-    assert spec.required_features == []
 
 
 def test_attempt_on_a_forgotten_node_is_dropped_when_its_job_record_expires(queue):

@@ -59,7 +59,7 @@ def test_only_proxy_units_enable_the_systemd_file_descriptor_store(machine):
 
 @pytest.mark.parametrize("flags", [[], ["-E"]])
 def test_unit_start_script_uses_the_interpreter_flags_and_library_path_of_the_installer(machine, monkeypatch, flags):
-    (python := machine.root / "a python").write_text('#!/bin/sh\nprintf "%s|" "$LD_LIBRARY_PATH" "$TOKEN" "$@"')
+    (python := machine.root / "python of ann").write_text('#!/bin/sh\nprintf "%s|" "$LD_LIBRARY_PATH" "$TOKEN" "$@"')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
     monkeypatch.setattr(unit, "sys", SimpleNamespace(flags=SimpleNamespace(ignore_environment=len(flags))))
