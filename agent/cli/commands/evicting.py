@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 from ...errors import DeadlinePassed, NoMatch, Refused, TryAgain, Unreachable
 from ...protocol.service_lookup import ALL_USERS
@@ -28,15 +28,20 @@ _GOSSIP_SECONDS = 30.0
 class Eviction:
     """Cancels the claims of a draining node when it is time. `drained` is the response of the call `drain`."""
 
-    def __init__(self, shoal: Client, drained: Answer, *, is_quiet: bool) -> None:
+    def __init__(self, shoal: Client, drained: Answer, log: TextIO) -> None:
         self._shoal = shoal
-        self._is_quiet = is_quiet
+        self._log = log
         self._node_id: str = drained["node_id"]
         self._embedded_ids: list[str] = drained["embedded"]
         self._began_at = self._replacement_seen_at = time.monotonic()
         self._deadline = self._began_at + (drained.get("deadline_s") or 0)
         self._is_drain_seen = False
         self._has_begun = False
+        self._has_evicted = False
+
+    @property
+    def outcome_if_called_off(self) -> str:
+        return "the evicted work still stops, but no more is evicted" if self._has_evicted else "nothing is evicted"
 
     def advance(self) -> bool:
         """Evicts what is due. Returns True if no claim is left. Raises Refused if the drain has been undone."""
@@ -57,7 +62,7 @@ class Eviction:
             self._is_drain_seen = True
         # The drain of another node reaches this agent by gossip, a moment after the response.
         elif self._is_drain_seen or time.monotonic() > self._began_at + _GOSSIP_SECONDS:
-            raise Refused(f"{node.name} is no longer draining, so the eviction is called off")
+            raise Refused(f"{node.name} is no longer draining; {self.outcome_if_called_off}")
 
     def _is_due(self) -> bool:
         workers = self._shoal.workers(user=ALL_USERS)
@@ -79,9 +84,16 @@ class Eviction:
     def _evict(self, claim: Answer) -> None:
         with contextlib.suppress(NoMatch):  # the claim has just ended
             self._shoal.call("cancel", {"claim_id": claim["claim_id"], "node": claim["node_id"], "evict": True})
-            if not self._is_quiet:
-                work = f"job {claim['job']}" if claim.get("job") else f"claim {claim['claim_id']}"
-                output.write_lines(output.to_printable(f"evicted {work} of {claim['user']}"))
+            self._has_evicted = True
+            print(output.to_printable(f"evicted {_describe_work(claim)}"), file=self._log, flush=True)
+
+
+def _describe_work(claim: Answer) -> str:
+    if worker := claim.get("worker"):
+        return f"a worker of {claim['user']}'s service {worker}"
+    if job := claim.get("job"):
+        return f"job {job} of {claim['user']}"
+    return f"claim {claim['claim_id']} of {claim['user']}" + (f" ({claim['note']})" if claim.get("note") else "")
 
 
 def _services_of(workers: Iterable[Worker]) -> set[tuple[str | None, str]]:

@@ -1,6 +1,7 @@
 """`shoal drain --evict`, and the reason that a job's owner is given when somebody else stops it."""
 
 import getpass
+import json
 import signal
 import sys
 
@@ -73,7 +74,9 @@ def test_job_with_copies_is_lost_if_one_of_its_nodes_is_evicted(lab, running):
 def test_evicted_exec_exits_with_75(lab):
     job = lab.start("--on", "away", "--", "sh", "-c", SAVING, text=True)
     assert job.stdout.readline() == "up\n"
-    assert drain(lab).wait(PATIENCE) == 0
+    evicting = drain(lab, "-o", "json")
+    out, err = evicting.communicate(timeout=PATIENCE)
+    assert (evicting.returncode, json.loads(out)["name"], "evicted claim" in err) == (0, "away", True)
     out, err = job.communicate(timeout=PATIENCE)
     assert (job.returncode, out, "evicted from away by" in err) == (75, "saved\n", True)
 
@@ -88,6 +91,7 @@ def test_eviction_that_is_called_off_before_its_deadline_stops_nothing(lab, runn
     elif how == "Ctrl-C":
         process.send_signal(signal.SIGINT)
     assert process.wait(PATIENCE) == {"uncordon": 5, "Ctrl-C": -signal.SIGINT, "--wait": 75}[how]
+    assert how != "uncordon" or "nothing is evicted" in process.stderr.read()
     assert [claim["cancelled"] for claim in lab.claims()] == [False]
     assert job.tasks()[0]["state"] == "running"
 
