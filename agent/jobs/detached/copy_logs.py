@@ -55,11 +55,25 @@ class CopyLogs:
         if is_bounded:
             _create_marker(self._path + WORKER_MARKER_SUFFIX.encode())
         output, errors = self._connect(self._path, self._log_fd, is_shared=self.is_named, is_bounded=is_bounded)
+        error_log = self._request.error_log
         if self._has_error_log:
-            error_log = self._request.error_log
-            _, errors = self._connect(error_log, self._open_log(error_log), is_shared=True)
+            error_fd = self._open_log(error_log)
+            if os.path.sameopenfile(error_fd, self._log_fd):
+                self._has_error_log = False
+                os.close(error_fd)
+            else:
+                _, errors = self._connect(error_log, error_fd, is_shared=True)
         os.dup2(output, 1)
         os.dup2(errors, 2)
+        if self._request.heading:
+            self._end_last_line(error_log if self._has_error_log else self._path)
+
+    def _end_last_line(self, path: bytes) -> None:
+        """Ends a line that an earlier attempt has left unfinished, so that the heading gets a line of its own."""
+        if path in self.regular_files and (size := regular_file_size(path)):
+            with contextlib.suppress(OSError), open(path, "rb") as log:
+                if os.pread(log.fileno(), 1, size - 1) != b"\n":
+                    os.write(self.regular_files[path], b"\n")
 
     def _connect(self, path: bytes, file: int, *, is_shared: bool, is_bounded: bool = False) -> tuple[int, int]:
         """Returns the descriptors by which output and errors reach a log. A device or named pipe needs no pipe."""
@@ -104,6 +118,8 @@ class CopyLogs:
         with contextlib.suppress(OSError):
             events.write_all(2, self._request.heading.encode())
         self._drain_pipes()
+        for pipe in self._pipes.values():
+            pipe.error = None  # The heading is not the job's output, so its loss must not fail the job.
 
     def _drain_pipes(self) -> None:
         for pipe in self._pipes.values():
@@ -127,13 +143,19 @@ class CopyLogs:
         ]
 
     def describe_doubts(self) -> list[str]:
-        """Returns a text for each log whose pipe may have refused a write. Only the writer knows if it tried again."""
-        return [
-            f"the log {path.decode(errors='replace')} may be incomplete: a program such as ssh or Node.js made the"
-            " job's output non-blocking during a burst; redirect large output to a file"
-            for path, pipe in self._pipes.items()
-            if pipe.may_have_refused
-        ]
+        """Returns a text for each log that may lack output although no write to it has failed."""
+        reasons = {
+            path: "it was moved, replaced or deleted while the job ran"
+            for path, file in self.regular_files.items()
+            if os.path.isabs(self._request.log if path == self._path else path) and not _is_at_path(file, path)
+        }
+        for path, pipe in self._pipes.items():
+            if pipe.may_have_refused:  # Only the writer knows if it tried again.
+                reasons[path] = (
+                    "a program such as ssh or Node.js made the job's output non-blocking during a burst;"
+                    " redirect large output to a file"
+                )
+        return [f"the log {path.decode(errors='replace')} may be incomplete: {why}" for path, why in reasons.items()]
 
     def span(self) -> LogSpan | None:
         """Returns the byte range of this attempt's output in the log, or None if the log is not a regular file.
@@ -237,6 +259,12 @@ def seal_log_span(span: LogSpan, path: bytes) -> LogSpan:
         ranges = [(start, head_end), (max(head_end, span.end - _SEAL_BYTES), span.end)]
         return span.replace(start=start, seals=[checksum(first, end) for first, end in ranges if first < end])
     return span
+
+
+def _is_at_path(file: int, path: bytes) -> bool:
+    with contextlib.suppress(OSError):
+        return os.stat(path).st_ino == os.fstat(file).st_ino
+    return False
 
 
 def _create_marker(path: str | bytes) -> None:

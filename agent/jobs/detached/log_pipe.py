@@ -11,6 +11,7 @@ large, a thread empties it without waiting for the disk, and that thread keeps c
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import math
 import os
 import select
@@ -180,12 +181,23 @@ class LogPipe:
             return
         try:
             if self._is_bounded and (size := os.fstat(self._file).st_size) + len(data) > MAX_LOG_BYTES:
-                newest = os.pread(self._file, MAX_LOG_BYTES // 2, max(0, size - MAX_LOG_BYTES // 2))
-                os.ftruncate(self._file, 0)
-                data = b"shoal: older lines were removed\n" + (newest.partition(b"\n")[2] or newest) + data
+                self._keep_newest_lines(size)
             events.write_all(self._file, data)
         except OSError as error:
             self.error = self.error or error
+
+    def _keep_newest_lines(self, size: int) -> None:
+        """Moves the newest lines to the front, and only then cuts the file, so that a follower finds its place."""
+        newest = os.pread(self._file, MAX_LOG_BYTES // 2, max(0, size - MAX_LOG_BYTES // 2))
+        kept = b"shoal: older lines were removed\n" + (newest.partition(b"\n")[2] or newest)
+        flags = fcntl.fcntl(self._file, fcntl.F_GETFL)
+        fcntl.fcntl(self._file, fcntl.F_SETFL, flags & ~os.O_APPEND)
+        try:
+            os.lseek(self._file, 0, os.SEEK_SET)
+            events.write_all(self._file, kept)
+            os.ftruncate(self._file, len(kept))
+        finally:
+            fcntl.fcntl(self._file, fcntl.F_SETFL, flags)
 
 
 def _reopen_for_writing(descriptor: int) -> int:

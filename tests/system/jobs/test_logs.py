@@ -77,6 +77,20 @@ def test_logs_never_shows_the_job_that_has_overwritten_a_slurm_output_file(logs,
     assert logs(second)[0] == "loss 0.1\n"
 
 
+def test_two_names_of_one_log_keep_the_order_and_a_retry_begins_a_new_line(logs, tmp_path):
+    (tmp_path / "alias").symlink_to("both")
+    job = shell("echo a; echo b >&2; printf c; [ $SHOAL_ATTEMPT = 2 ]", log="both", error_log="alias", retries=1)
+    assert (job.wait(45), logs(job)) == (True, ("shoal: attempt 2 on home\na\nb\nc", ""))
+    assert (tmp_path / "both").read_text() == "a\nb\nc\n" + job.log()
+
+
+def test_job_whose_log_was_deleted_gets_a_warning(logs, lab):
+    assert (job := shell("rm out; echo lost", log="out")).wait(45)
+    assert (
+        b"out may be incomplete: it was moved, replaced or deleted" in lab.run(job.id, "-o", "json", command="jobs")[1]
+    )
+
+
 def test_writing_to_dev_stderr_erases_nothing(logs, tmp_path):
     (tmp_path / "runs").write_text("yesterday\n")
     script = "echo one; echo two >/dev/stderr; echo three | tee /dev/stderr >/dev/null; printf four >/dev/stdout"

@@ -145,6 +145,29 @@ def test_size_limited_log_keeps_its_newest_lines_and_a_follower_reads_each_line_
     assert (note, kept) == (b"shoal: older lines were removed\n", lines[-max(12, len(kept)) :])
 
 
+def test_follower_that_looks_while_a_log_is_trimmed_reads_no_line_twice(tmp_path, monkeypatch):
+    def cut_and_look(file, size):
+        look()
+        cut(file, size)
+        look()
+
+    def look():
+        queue.content = path.read_bytes()
+        seen.append(read(reader))
+
+    cut, seen, reader = os.ftruncate, [], LogReader(queue := Queue(b""))
+    monkeypatch.setattr(log_pipe, "MAX_LOG_BYTES", 200)
+    monkeypatch.setattr(os, "ftruncate", cut_and_look)
+    with (path := tmp_path / "log").open("ab+") as file:
+        bounded = log_pipe.LogPipe(file.fileno(), is_bounded=True)
+        for line in (lines := [b"line %d\n" % number for number in range(100)]):
+            os.write(bounded.write_fds[0], line)
+            bounded.drain()
+            look()
+        bounded.close()
+    assert b"".join(seen) == b"".join(lines)
+
+
 def logs_of_attempt(queue, attempt):
     request = ListTasksOfAttempt(target=JobId(job=1), attempt=attempt)
     reports = JobReports(queue.store, queue.dispatcher, queue.now)
