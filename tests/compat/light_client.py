@@ -22,7 +22,7 @@ def ask(shoal):
     assert shoal.wait(2, 60)
     assert str(shoal.explain("zone=north"))
     assert next(shoal.watch())
-    for text in ("compile", "nightly build (arm)", "make CC=gcc", "cd .. && ls", "render frames 1..100"):
+    for text in ("compile", "nightly build (debug)", "make CC=gcc", "cd .. && ls", "render frames 1..100"):
         assert shoal.place(text, explain="always").ok
         assert shoal.place({"description": text}, require="zone=east").node.name == "plain"
     assert shoal.place({"requirement": "gpu_nvidia | zone=east"}, require="zone=east").node.name == "plain"

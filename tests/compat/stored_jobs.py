@@ -124,6 +124,7 @@ def record(release, agent):
         time.sleep(10)  # A keeper measures memory only every few seconds, and job 3 must be seen to overrun its claim.
         (home / "go").touch()
         wait_until(lambda: len(agent.call("claims")["claims"]) == running - 1, "the end of job 3")
+        time.sleep(5)  # A keeper stores its result only after the release, when it has flushed the job's output.
         kill_all(home)
 
         written, folder = home / "shoal" / "jobs" / agent.node_id, scene.HERE / release / "jobs"

@@ -1,4 +1,4 @@
-"""Queued jobs and installed services of the last release keep running, although their flags may be refused today."""
+"""Queued jobs and installed services of 0.17.0 keep running, although their flags may be refused today."""
 
 import contextlib
 import json
@@ -11,11 +11,12 @@ import pytest
 import scene
 import stored_jobs
 from job_processes import kill_all
-from releases import LAST, TODAY, unpacked
+from releases import TODAY, unpacked
 
 from tests.system.conftest import wait_until
 
-# Flags that the last release accepts, although some lack a unit or a comparison.
+LENIENT = "daa163aa7"
+# Flags that this release accepts, although some lack a unit or a comparison.
 FLAGS = (
     ("--time", "3000"),
     ("--grace", "30"),
@@ -29,13 +30,13 @@ OUTPUT = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 
 
 def test_queued_jobs_run_or_wait_with_the_reason_after_an_upgrade(agents, directory):
-    (agent,) = scene.start(agents, directory, worker=(LAST, scene.GPU_BOX))
+    (agent,) = scene.start(agents, directory, worker=(LENIENT, scene.GPU_BOX))
     agent.call("claim", {"claim_id": "busy", "gpus": 2, "ttl_s": 600})
     with stored_jobs.new_home() as home, contextlib.ExitStack() as stack:
         stack.callback(kill_all, home)
-        (home / "site").symlink_to(unpacked(LAST))
+        (home / "site").symlink_to(unpacked(LENIENT))
         for flag in (*FLAGS, AMBIGUOUS):
-            stored_jobs.shoal(LAST, agent, home, "submit", "--gpus", "1", *flag, "--", "true")
+            stored_jobs.shoal(LENIENT, agent, home, "submit", "--gpus", "1", *flag, "--", "true")
         kill_all(home)
         agent.stop()
         agent.of_release(TODAY).start().ready().call("release", {"claim_id": "busy"})
@@ -49,13 +50,13 @@ def test_queued_jobs_run_or_wait_with_the_reason_after_an_upgrade(agents, direct
 
 @pytest.mark.parametrize("is_ambiguous", [False, True])
 def test_installed_service_keeps_its_worker_after_an_upgrade(agents, directory, is_ambiguous):
-    (agent,) = scene.start(agents, directory, worker=(LAST, scene.GPU_BOX))
+    (agent,) = scene.start(agents, directory, worker=(LENIENT, scene.GPU_BOX))
     with installed_lines.new_home(agent) as home, contextlib.ExitStack() as stack:
-        installed_lines.install(LAST, home, {})
+        installed_lines.install(LENIENT, home, {})
         unit = home / installed_lines.FOLDERS / "shoal-supervise-web"
         stored = installed_lines.stored(home, unit.name)
         del stored["lines"][1:]
-        # The last release obeyed only the last `--require`.
+        # That release obeyed only the last `--require`.
         stored["lines"][0]["words"][2:2] = [word for flag in (("--require", "absent"), *FLAGS) for word in flag]
         if is_ambiguous:
             words = stored["lines"][0]["words"]
@@ -73,7 +74,7 @@ def test_installed_service_keeps_its_worker_after_an_upgrade(agents, directory, 
         def claims():
             return [row["claim_id"] for row in agent.call("workers")["workers"] if row["state"] == "ready"]
 
-        (home / "site").symlink_to(unpacked(LAST))
+        (home / "site").symlink_to(unpacked(LENIENT))
         run_unit().terminate()
         (first,) = claims()
         (home / "site").unlink()

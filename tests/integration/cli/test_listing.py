@@ -46,7 +46,7 @@ def labelled(backend):
         (("gpu_nvidia", "and", "has(slot)"), "n2 n3"),
         (("--filter", "node.state=dead"), "n2"),
         (("--filter", "gpu_nvidia"), "n2 n3"),
-        (("slot>=int(1)", "--filter", "node.name=n*"), "n1 n3"),
+        (("slot>=10", "--filter", "node.name=n*"), "n2 n3"),
         (("n1", "n2", "--filter", "gpu_nvidia"), "n2"),
         (("--state", "alive", "--filter", "node.address=*:7003 | node.name=n0"), "n3"),
         (("--filter", "ram_mb>=1TiB"), ""),

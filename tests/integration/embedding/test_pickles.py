@@ -23,7 +23,7 @@ MODULES = "agent agent.aio agent.client agent.client.values agent.errors capabil
 NOT_VALUES = """
 agent.AgentProcess agent.AgentThread agent.AnyClient agent.AsyncReplica agent.AsyncSupervisor agent.Client
 agent.EmbeddedAgent agent.Proxy agent.Replica agent.Supervisor agent.ThreadedAgent agent.aio.Client agent.client.Client
-gossip.Node gossip.Seal
+agent.AsyncPool agent.AsyncSlot agent.Pool agent.Slot gossip.Node gossip.Seal
 """
 TERMS = """ssd, !spot, has(c), lacks(d), e=1, f!=2, g in (1, 2), h not in (3, 4), i>=1, j<=2, k=x*, (l or m), n!=x*,
 gpu[vram_mb>=1], p>=v1.2, q<=v1.2, r>v1.2, s<v1.2"""

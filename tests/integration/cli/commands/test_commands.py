@@ -118,7 +118,7 @@ async def test_show_prints_one_nodes_details_and_suggests_a_name_for_a_typo(shoa
 
 
 async def test_requirement_given_as_a_node_name_gets_an_explanatory_error(shoal):
-    for words in (("show", "ram_mb>=4G"), ("explain", "n2", "arch=amd64"), ("cordon", "arch!=amd64")):
+    for words in (("show", "ram_mb>=4G"), ("explain", "build", "arch=amd64"), ("cordon", "arch!=amd64")):
         code, _, err = await shoal(*words)
         assert (code, "a requirement, not a node" in err) == (3, True), words
 
