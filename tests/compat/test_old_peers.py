@@ -58,8 +58,8 @@ def test_client_refuses_an_old_agent_and_names_both_releases(pair):
         shoal.members()
 
 
-def test_client_of_0_16_is_served_like_one_of_0_17(agent_of):
-    """Requests do not name the client's release, and these two releases send the same ones."""
+def test_client_of_a_refused_release_is_still_served(agent_of):
+    """Requests do not name the client's release."""
     command = [*python(TOO_OLD), scene.HERE / "program.py", agent_of(TODAY).socket]
     subprocess.run(command, env=environment(), timeout=3 * PATIENCE, check=True)
 

@@ -29,6 +29,12 @@ AMBIGUOUS = ("--require", "ram_mb>=128")
 OUTPUT = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 
 
+@pytest.fixture(autouse=True)
+def _client_accepts_that_release(monkeypatch):
+    """The tests' own client asks the old agent while it stores the work."""
+    monkeypatch.setattr("shoal.agent.client.protocol.OLDEST_PEER", "0.17.0")
+
+
 def test_queued_jobs_run_or_wait_with_the_reason_after_an_upgrade(agents, directory):
     (agent,) = scene.start(agents, directory, worker=(LENIENT, scene.GPU_BOX))
     agent.call("claim", {"claim_id": "busy", "gpus": 2, "ttl_s": 600})
