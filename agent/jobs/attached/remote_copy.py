@@ -59,6 +59,7 @@ class RemoteCopy:
         self._claim = claim
         self._inbox = inbox
         self._streams = streams
+        self._is_only_copy = is_only_copy
         ssh.client_command(spec.variables)  # If the ssh command is unusable, raise now and not in a background thread.
 
         may_use_terminal = is_only_copy and streams == STANDARD_STREAMS
@@ -186,7 +187,8 @@ class RemoteCopy:
 
     def _write_output(self, link: SshLink, stream: int) -> None:
         try:
-            if not link.receive_stream(stream, self._streams.output_descriptor(stream)):
+            descriptor = self._streams.output_descriptor(stream)
+            if not link.receive_stream(stream, descriptor, is_shared=not self._is_only_copy):
                 self._output_error = Unreachable(
                     f"lost the connection to {self._launch.node_name}; the output is incomplete"
                 )

@@ -13,6 +13,7 @@ from ...errors import TryAgain
 from ..keeper.run_environment import classify_file_error
 from ..model.keeper_messages import LogSpan
 from ..system import events
+from ..system.output_pipe import REFUSAL_REASON
 from .log_pipe import LogPipe
 from .runner_messages import PrepareCopy
 from .state_dirs import KEEP_MARKER_SUFFIX, WORKER_MARKER_SUFFIX, jobs_directory
@@ -151,10 +152,7 @@ class CopyLogs:
         }
         for path, pipe in self._pipes.items():
             if pipe.may_have_refused:  # Only the writer knows if it tried again.
-                reasons[path] = (
-                    "a program such as ssh or Node.js made the job's output non-blocking during a burst;"
-                    " redirect large output to a file"
-                )
+                reasons[path] = REFUSAL_REASON
         return [f"the log {path.decode(errors='replace')} may be incomplete: {why}" for path, why in reasons.items()]
 
     def span(self) -> LogSpan | None:

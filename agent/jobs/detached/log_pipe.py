@@ -2,36 +2,21 @@
 
 The command writes to a pipe, and only its keeper writes the file. A command that had a file instead, even a private
 one, would empty it with `>/dev/stdout`, which opens the file anew on Linux, and could ignore a failed write.
-
-A pipe is as good as a file only until it is full. Then the long lines of several writers mix, a signal cuts a write
-short, and a write fails if ssh or Node.js has set O_NONBLOCK, which all of a job's processes share. So the pipe is
-large, a thread empties it without waiting for the disk, and that thread keeps clearing the flag.
 """
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import math
 import os
-import select
-import sys
 import threading
 import time
 
 from ..system import events
-from .large_pipes import LARGE_PIPE_BYTES, enlarge_pipe
+from ..system.output_pipe import OutputPipe
 
 # Maximum size of a worker's default log. When the file reaches this size, its older half is removed.
 MAX_LOG_BYTES = 32 << 20
-# The pipe is not read while this many bytes wait for their turn at the disk.
-_MAX_BACKLOG_BYTES = 8 << 20
-# The share of the user's limit on pipes up to which a new pipe is enlarged, and up to which one is enlarged later, when
-# it turns out to need that.
-_SHARE_AT_START, _SHARE_IN_NEED = 1 / 4, 3 / 8
-# The shortest and the longest time between two checks of O_NONBLOCK. Helpers mostly start with the job, or one after
-# another. So the interval is a tenth of the time since the start, or since the flag was last found.
-_MIN_CHECK_SECONDS, _MAX_CHECK_SECONDS = 0.002, 0.1
 # An unfinished line, such as a progress bar, is written after this many seconds, or when it has this many bytes.
 _HOLD_SECONDS = 1.0
 _HOLD_BYTES = 4 << 20
@@ -68,7 +53,7 @@ class LineBuffer:
         return rest
 
 
-class LogPipe:
+class LogPipe(OutputPipe):
     """Two threads that append to a file what is written to a pipe.
 
     Output that cannot be stored is dropped, so that the command can go on and save its work elsewhere.
@@ -78,29 +63,16 @@ class LogPipe:
     """
 
     def __init__(self, file: int, *, is_shared: bool = False, is_bounded: bool = False) -> None:
+        super().__init__()
         self.error: OSError | None = None
         """The first error by which output was lost."""
-        self.may_have_refused: bool = False
-        """True if the pipe was found both full and non-blocking, so that a write may have failed."""
         self._file = file
         self._is_bounded = is_bounded
-        self._is_closed = False
-
-        # The pipe, and what has been read from it. `_changed` guards these.
-        self._changed = threading.Condition()
-        self._read_fd, write_fd = os.pipe()
-        os.set_blocking(self._read_fd, False)
-        self.write_fds: tuple[int, int] = write_fd, _reopen_for_writing(write_fd)
-        """The ends for standard output and error. The ssh of rsync or git makes only the latter non-blocking."""
-        self._slot = enlarge_pipe(write_fd, _SHARE_AT_START)
-        self._may_enlarge = self._slot is None
-        self._alerted_at = time.monotonic()
-        self._backlog = bytearray()
 
         # `_writing` guards the file and the unfinished line.
         self._writing = threading.Lock()
         self._lines = LineBuffer() if is_shared else None
-        self._reader = events.start_daemon_thread(self._read_until_closed)
+        self.start_reading()
         self._writer = events.start_daemon_thread(self._write_until_closed)
 
     def drain(self) -> None:
@@ -111,51 +83,8 @@ class LogPipe:
 
     def close(self) -> None:
         """Ends the threads and closes the pipe. Output since the last `drain` may be dropped."""
-        with self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
-            events.close_descriptors(*self.write_fds)
-        self._reader.join()
+        super().close()
         self._writer.join()
-        os.close(self._read_fd)
-        if self._slot is not None:
-            self._slot.close()
-
-    def _read_until_closed(self) -> None:
-        poll = select.poll()
-        poll.register(self._read_fd, select.POLLIN)
-        while True:
-            check_s = min(max((time.monotonic() - self._alerted_at) / 10, _MIN_CHECK_SECONDS), _MAX_CHECK_SECONDS)
-            has_output = poll.poll(1000 * check_s)
-            with self._changed:
-                if self._is_closed:
-                    return
-                self._restore_blocking()
-                if len(self._backlog) >= _MAX_BACKLOG_BYTES:
-                    self._changed.wait(check_s)
-                elif has_output:
-                    self._read_into_backlog()
-
-    def _restore_blocking(self) -> None:
-        """Clears O_NONBLOCK. The program that set it can do without, because it could also have got a file."""
-        for descriptor in self.write_fds:
-            if not os.get_blocking(descriptor):
-                os.set_blocking(descriptor, True)
-                self._alerted_at = time.monotonic()
-                self.may_have_refused |= _is_full(descriptor)
-                self._enlarge_in_need()
-
-    def _enlarge_in_need(self) -> None:
-        if self._may_enlarge:
-            self._may_enlarge = False
-            self._slot = enlarge_pipe(self._read_fd, _SHARE_IN_NEED)
-
-    def _read_into_backlog(self) -> None:
-        if self._may_enlarge and _is_full(self.write_fds[0]):
-            self._enlarge_in_need()
-        with contextlib.suppress(BlockingIOError):
-            self._backlog += os.read(self._read_fd, LARGE_PIPE_BYTES)
-            self._changed.notify_all()
 
     def _write_until_closed(self) -> None:
         while not self._is_closed:
@@ -198,17 +127,3 @@ class LogPipe:
             os.ftruncate(self._file, len(kept))
         finally:
             fcntl.fcntl(self._file, fcntl.F_SETFL, flags)
-
-
-def _reopen_for_writing(descriptor: int) -> int:
-    """Returns another descriptor of a pipe's end. Where /proc allows that, it has flags of its own."""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            return os.open(f"/proc/self/fd/{descriptor}", os.O_WRONLY)
-    return os.dup(descriptor)
-
-
-def _is_full(write_fd: int) -> bool:
-    poll = select.poll()
-    poll.register(write_fd, select.POLLOUT)
-    return not poll.poll(0)

@@ -163,6 +163,19 @@ def write_all(descriptor: int, *parts: bytes | memoryview) -> None:
             unwritten[0] = unwritten[0][written:]
 
 
+def write_lines(descriptor: int, data: bytes) -> None:
+    """Like `write_all`, but in pieces of whole lines that a pipe does not mix with the output of other writers."""
+    unwritten = bytearray(data)
+    while size := length_of_first_lines(unwritten, select.PIPE_BUF):
+        write_all(descriptor, bytes(unwritten[:size]))
+        del unwritten[:size]
+
+
+def length_of_first_lines(data: bytearray, limit: int) -> int:
+    """Returns the length of the longest start of `data` within `limit` that cuts no line, or else `limit`."""
+    return len(data) if len(data) <= limit else data.rfind(b"\n", 0, limit) + 1 or limit
+
+
 def send_message(descriptor: int, message: JobMessage) -> None:
     """Writes a message to the descriptor. A dead receiver is ignored here, and noticed when its replies end."""
     try:

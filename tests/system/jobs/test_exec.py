@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING
@@ -49,6 +50,37 @@ def test_stdout_and_stderr_redirected_to_one_file_keep_their_order(lab):
     script = "for i in $(seq 200); do echo $i; echo $i >&2; done"
     _, out, _ = lab.run("--on", "away", "sh", "-c", script, stderr=subprocess.STDOUT)
     assert out.split() == [b"%d" % (number // 2) for number in range(2, 402)]
+
+
+@pytest.mark.parametrize("errors", [subprocess.PIPE, subprocess.STDOUT], ids=["apart", "together"])
+def test_remote_output_is_whole_after_a_helper_has_made_it_non_blocking(lab, errors):
+    program = (
+        "import os, time; os.set_blocking(1, False)\n"
+        "for _ in range(2000): os.get_blocking(1) or time.sleep(0.01)\n"
+        "os.write(1, bytes(20_000_000))"
+    )
+    code, out, err = lab.run("--on", "away", "--", sys.executable, "-Sc", program, stderr=errors)
+    assert (code, len(out), err or b"") == (0, 20_000_000, b"")
+
+
+def test_exec_warns_if_remote_output_was_refused(lab):
+    program = (
+        "import os, select, time\n"
+        "for _ in range(500):\n"  # Nobody reads yet, so everything on the way fills up.
+        "    while select.select([], [1], [], 0)[1]: os.write(1, bytes(4096))\n"
+        "    os.set_blocking(1, False); time.sleep(0.2)\n"
+        "    if not select.select([], [1], [], 0)[1]: break\n"
+        "os.write(2, b'full\\n')"
+    )
+    process = lab.start("--on", "away", "--", sys.executable, "-Sc", program)
+    assert process.stderr.readline() == b"full\n"
+    assert b"the output may be incomplete" in process.communicate(timeout=45)[1]
+
+
+def test_lines_of_remote_copies_stay_whole_in_a_pipe(lab):
+    program = "import os\nfor _ in range(30_000): os.write(1, os.environb[b'SHOAL_RANK'] * 60 + b'\\n')"
+    code, out, _ = lab.run("--on", "away", "--copies", "3", "--", sys.executable, "-Sc", program)
+    assert (code, Counter(out.split())) == (0, {rank * 60: 30_000 for rank in (b"0", b"1", b"2")})
 
 
 def test_closing_the_stdout_of_exec_kills_the_command_with_sigpipe(lab, node):

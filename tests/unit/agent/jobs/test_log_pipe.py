@@ -12,9 +12,9 @@ import sys
 import time
 
 import pytest
-from shoal.agent.jobs.detached import large_pipes, log_pipe
-from shoal.agent.jobs.detached.large_pipes import LARGE_PIPE_BYTES
 from shoal.agent.jobs.detached.log_pipe import LineBuffer, LogPipe
+from shoal.agent.jobs.system import large_pipes, output_pipe
+from shoal.agent.jobs.system.large_pipes import LARGE_PIPE_BYTES
 
 from tests.deadlines import PATIENCE
 
@@ -90,7 +90,7 @@ def test_large_write_is_whole_after_a_silent_helper_has_set_o_nonblock(connect, 
 def test_stalled_disk_holds_up_neither_a_burst_nor_the_clearing_of_o_nonblock(connect, tmp_path):
     descriptor = (pipe := connect()).write_fds[0]
     with pipe._writing:
-        os.write(descriptor, output := b"row\n" * (log_pipe._MAX_BACKLOG_BYTES // 4))
+        os.write(descriptor, output := b"row\n" * (output_pipe._MAX_BACKLOG_BYTES // 4))
         os.set_blocking(descriptor, False)
         eventually(lambda: os.get_blocking(descriptor), "the cleared flag")
     pipe.drain()

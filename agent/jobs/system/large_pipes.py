@@ -14,7 +14,7 @@ import os
 import socket
 import sys
 
-from ..system import processes
+from . import processes
 
 # The default of fs.pipe-max-size, which only root may exceed.
 LARGE_PIPE_BYTES = 1 << 20
