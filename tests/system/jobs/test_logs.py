@@ -84,6 +84,15 @@ def test_two_names_of_one_log_keep_the_order_and_a_retry_begins_a_new_line(logs,
     assert (tmp_path / "both").read_text() == "a\nb\nc\n" + job.log()
 
 
+def test_logs_names_the_error_log_of_the_attempt(logs, tmp_path):
+    job = shell("echo out; echo boom >&2; exit 1", error_log="{name}-{node}-{rank}-{attempt}.err", retries=1)
+    job.wait(45)
+    for attempt, words in ((1, ["--attempt", 1]), (2, []), (2, ["--follow"])):
+        path = tmp_path / f"job-home-0-{attempt}.err"
+        assert logs(job, *words) == ("out\n", f"shoal: standard error is in {path} on home\n")
+        assert path.read_text().endswith("boom\n")
+
+
 def test_job_whose_log_was_deleted_gets_a_warning(logs, lab):
     assert (job := shell("rm out; echo lost", log="out")).wait(45)
     assert (
