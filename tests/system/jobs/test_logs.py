@@ -3,6 +3,7 @@
 import json
 import os
 import resource
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -171,6 +172,21 @@ def test_logs_follow_loses_no_output_between_two_attempts(logs, lab, tmp_path):
     assert following.stdout.readline() == b"up\n"
     (tmp_path / "go").touch()
     assert following.communicate(timeout=45) == (b"crash 1\nshoal: attempt 2 on home\nup\ncrash 2\n", b"")
+
+
+@pytest.mark.parametrize("log", [None, "{attempt}.log"])
+def test_logs_follow_prints_attempts_that_passed_between_two_polls(logs, lab, tmp_path, log):
+    job = shell(f"echo A$SHOAL_ATTEMPT; {UNTIL_GO}; exit 1", retries=3, log=log)
+    following = lab.start(job.id, "--follow", command="logs")
+    assert following.stdout.readline() == b"A1\n"
+    following.send_signal(signal.SIGSTOP)
+    try:
+        (tmp_path / "go").touch()
+        job.wait(45)
+    finally:
+        following.send_signal(signal.SIGCONT)
+    later = b"".join(b"shoal: attempt %d on home\nA%d\n" % (number, number) for number in (2, 3, 4))
+    assert following.communicate(timeout=45) == (later, b"")
 
 
 def test_json_log_output_keeps_utf8_characters_that_span_two_chunks(logs, tmp_path):
