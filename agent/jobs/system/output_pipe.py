@@ -55,19 +55,24 @@ class OutputPipe:
         self._is_closed = False
         self._reader: threading.Thread | None = None
 
+        # What `read_chunk` has yet to return. One buffer that both grew and shrank would be copied again and again.
+        self._taken = bytearray()
+
     def start_reading(self) -> None:
         """Starts the thread. A process that forks should do that first."""
         self._reader = events.start_daemon_thread(self._read_until_closed)
 
     def read_chunk(self) -> bytes:
         """Waits for output, and returns b"" at its end. Output that exceeds a chunk is cut after a line if possible."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._backlog or self._is_at_end)
-            size = events.length_of_first_lines(self._backlog, events.CHUNK_BYTES)
-            chunk = bytes(self._backlog[:size])
-            del self._backlog[:size]
-            self._changed.notify_all()
-            return chunk
+        if not self._taken:
+            with self._changed:
+                self._changed.wait_for(lambda: self._backlog or self._is_at_end)
+                self._taken, self._backlog = self._backlog, bytearray()
+                self._changed.notify_all()
+        size = events.length_of_first_lines(self._taken, events.CHUNK_BYTES)
+        chunk = bytes(self._taken[:size])
+        del self._taken[:size]
+        return chunk
 
     def close_write_fds(self) -> None:
         """Lets the output end, once the other processes have closed their ends too."""
