@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from ..jobs.detached import state_dirs
+from ..jobs.system import state_dirs
 from ..node.state.file_access import write_json_atomically
 from .core.values import WorkerClaim
 

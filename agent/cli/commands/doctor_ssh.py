@@ -19,10 +19,9 @@ from ....capabilities.support.phrases import pluralise
 from ...client.client import Client
 from ...client.values import Node
 from ...errors import ShoalError
-from ...jobs.detached import state_dirs
 from ...jobs.model.spec import host_of_address
 from ...jobs.queue.remote_process import probe_login
-from ...jobs.system import ssh
+from ...jobs.system import ssh, state_dirs
 from .. import output
 
 # Maximum number of ssh logins in one run of `shoal doctor`. The nodes are chosen at random, so later runs test other

@@ -22,9 +22,9 @@ from ....capabilities.support.paths import is_present
 from ... import __version__
 from ...errors import Refused, ShoalError
 from ...jobs import INSTALLED_FLAG
-from ...jobs.detached.state_dirs import make_private_directory, sync_directory
 from ...jobs.queue.process.inheritance import queue_environment
 from ...jobs.system.ssh import shoal_command_line
+from ...jobs.system.state_dirs import make_private_directory, sync_directory
 from .installed_command import CommandStack
 
 # These paths are relative to the home directory. They ignore the XDG variables, because systemd does not have the

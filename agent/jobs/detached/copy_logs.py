@@ -14,9 +14,9 @@ from ..keeper.run_environment import classify_file_error
 from ..model.keeper_messages import LogSpan
 from ..system import events
 from ..system.output_pipe import REFUSAL_REASON
+from ..system.state_dirs import KEEP_MARKER_SUFFIX, WORKER_MARKER_SUFFIX, jobs_directory
 from .log_pipe import LogPipe
 from .runner_messages import PrepareCopy
-from .state_dirs import KEEP_MARKER_SUFFIX, WORKER_MARKER_SUFFIX, jobs_directory
 from .truncation import TruncationWatch
 
 # Seconds between two checks whether another process has truncated or written to a log file that the user has named.

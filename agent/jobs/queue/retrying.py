@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ...errors import ShoalError
-from ..detached import state_dirs
+from ..system import state_dirs
 from .batch import JobId, RemoteDependency
 from .client import QueueClient, QueueFinder
 from .client_messages import RetryJob, ReviveJob

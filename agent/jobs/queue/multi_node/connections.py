@@ -19,10 +19,9 @@ from ....client.connection import is_from_signal_handler
 from ....client.protocol import InterruptedRead, raise_if_interrupted
 from ....errors import Refused, ShoalError, UnknownCall, Unreachable, from_wire
 from ... import BRIDGE_FLAG
-from ...detached import state_dirs
 from ...detached.runner_messages import ReadLog, read_log_part
 from ...model.plain import JobMessage
-from ...system import events
+from ...system import events, state_dirs
 from ...system.ssh import LOGIN_TIMEOUT_SECONDS, SshEnvironment
 from ..batch import JobId
 from ..client_messages import (

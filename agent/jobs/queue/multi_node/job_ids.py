@@ -12,7 +12,7 @@ import os
 import time
 
 from ....errors import ShoalError
-from ...detached import state_dirs
+from ...system import state_dirs
 from ..database import StoreUnwritable, open_database_read_only
 from ..files import job_id_registry_folder
 from ..store import JobStore

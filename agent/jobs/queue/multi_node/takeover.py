@@ -13,7 +13,7 @@ import os
 
 from ....errors import Refused, StateInUse, StateUnusable, TryAgain
 from ...claiming.agent_client import JobClient
-from ...detached import state_dirs
+from ...system import state_dirs
 from ..files import TAKEOVER_SEPARATOR, is_queue_listening, remove_machine_marker
 from ..process.lock import QueueLock
 from .home_queue import SharedHomeQueue, explain_host_absence, find_node_row, is_alive_or_suspect

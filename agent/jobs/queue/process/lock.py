@@ -10,7 +10,7 @@ import contextlib
 import os
 
 from ....errors import StateInUse
-from ...detached.state_dirs import try_lock
+from ...system.state_dirs import try_lock
 from ..files import LOCK_FILE, STORE_FILE, job_id_registry_folder
 
 

@@ -15,9 +15,9 @@ import os
 import re
 
 from ....errors import UsageError
-from ...detached import logout, state_dirs
+from ...detached import logout
 from ...detached.systemd_tools import command_output, command_prefix_for_new_systemd_scope
-from ...system import processes
+from ...system import processes, state_dirs
 from ..files import connect_to_queue, peer_pid
 
 _SCOPE_VARIABLE = "SHOAL_QUEUE_SCOPE"

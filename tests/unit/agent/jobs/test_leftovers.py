@@ -4,11 +4,12 @@ import contextlib
 import os
 
 import pytest
-from shoal.agent.jobs.detached import runner, state_dirs
+from shoal.agent.jobs.detached import runner
 from shoal.agent.jobs.detached.copy_file import CopyStatusFile
 from shoal.agent.jobs.detached.logout import LoginSessionDetacher
 from shoal.agent.jobs.detached.runner_messages import CopyStatus, OpenRunner, PrepareCopy
 from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted
+from shoal.agent.jobs.system import state_dirs
 
 
 @pytest.mark.parametrize("owner", ["nobody", "a living runner", "another machine"])

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import BadArgument, NoMatch, TryAgain, Unreachable, UsageError
-from shoal.agent.jobs.detached import state_dirs
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.queue import extending, server
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
@@ -19,6 +18,7 @@ from shoal.agent.jobs.queue.multi_node import connections, home_queue
 from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
 from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
 from shoal.agent.jobs.queue.remote_process import RemoteProcess
+from shoal.agent.jobs.system import state_dirs
 
 
 def test_admin_cancel_fails_instead_of_hitting_another_users_job_when_ssh_fails(queue, monkeypatch):

@@ -7,7 +7,7 @@ import stat
 
 import pytest
 from shoal.agent.errors import StateUnusable
-from shoal.agent.jobs.detached.state_dirs import sync_directory
+from shoal.agent.jobs.system.state_dirs import sync_directory
 from shoal.agent.node.state.directory import StateDirectory
 
 
