@@ -44,6 +44,8 @@ class BatchKeywords(TypedDict, total=False):
     gpu_memory: int | str | None
     resources: Mapping[str, int] | None
     node: str | Iterable[str] | None
+    send: str | PathLike[str] | Iterable[str | PathLike[str]]
+    fetch: str | PathLike[str] | Iterable[str | PathLike[str]]
     copies: int | None
     strategy: Literal["pack", "spread", "strict_pack", "strict_spread"] | None
     distributed: bool

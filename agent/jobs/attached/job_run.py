@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from ...errors import ShoalError
 from ..lifecycle.ports import JobPorts
@@ -31,10 +31,15 @@ from ..system import events
 from ..system.events import EventQueue
 from .local_copy import JobStreams, LocalCopy, LocalExecHooks
 
+if TYPE_CHECKING:
+    from ..sending.home_side import Fetch
+
 
 class JobCopy(Protocol):
     """One copy of a job, on this node or another. It posts events, such as its exit, to the job's event queue."""
 
+    @property
+    def fetch(self) -> Fetch | None: ...
     def send(self, message: JobMessage) -> None: ...
     def close(self) -> None: ...
 
@@ -54,7 +59,7 @@ def copy_factory(streams: JobStreams) -> CopyFactory:
     def make_copy(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
         copy_streams = streams.replace(input=None) if rank else streams
         is_only_copy = spec.request.get("copies", 1) == 1
-        if _is_claim_on_this_node(claim):
+        if _is_claim_on_this_node(claim) and spec.files is None:
             hooks = LocalExecHooks(copy_streams, is_only_copy=is_only_copy)
             return LocalCopy(launch, spec.terms, spec.variables, inbox, hooks)
         from .remote_copy import RemoteCopy
@@ -92,6 +97,11 @@ class JobRun:
         self.ends: dict[int, CopyEnded] = {}
         self.exit_code: int = 0
         self.has_started: bool = False
+
+    @property
+    def fetches(self) -> list[Fetch]:
+        """The outcome of `--fetch` for each copy whose command has run."""
+        return [copy.fetch for copy in self._copies if copy.fetch is not None]
 
     def run(self, *, warn: Callable[[str], None], on_started: Callable[[], None]) -> None:
         """Starts the job's command on all its nodes, and returns when it has exited on all of them.

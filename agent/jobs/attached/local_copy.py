@@ -52,6 +52,8 @@ class LocalExecHooks(KeeperHooks):
 class LocalCopy:
     """A copy of a job on this node. It forks a keeper process, and posts the keeper's reports to the queue `inbox`."""
 
+    fetch: None = None
+
     def __init__(
         self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, inbox: EventQueue, hooks: KeeperHooks
     ) -> None:

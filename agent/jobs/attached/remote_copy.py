@@ -10,9 +10,11 @@ import subprocess
 import threading
 import time
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ...errors import ShoalError, Unreachable
 from .. import RELAY_FLAG
+from ..keeper.started_script import with_started_script
 from ..model.keeper_messages import (
     CopyEnded,
     ForwardSignal,
@@ -28,6 +30,10 @@ from ..system.events import EventQueue, start_daemon_thread
 from .link import HEARTBEATS_PER_LEASE, CallerSuspended, RelayRequest, SshLink, WindowSize
 from .local_copy import STANDARD_STREAMS, JobStreams
 
+if TYPE_CHECKING:
+    from ..sending.home_side import Fetch
+    from .copy_files import CopyFiles
+
 # Timeout for an ssh login during which the user may have to type a password.
 _TYPING_SECONDS = 120.0
 # Seconds to wait for ssh to exit by itself, or for the last data to pass through its connection.
@@ -40,7 +46,7 @@ class RemoteCopy:
     """A copy of a job on another node, reached by ssh. It posts the remote keeper's reports to the queue `inbox`.
 
     The command's standard streams are connected to `streams`. The command may take the terminal only if the job has no
-    other copies (`is_only_copy`).
+    other copies (`is_only_copy`). A job with `--send` has a relay on this node too, which needs no ssh.
     """
 
     def __init__(  # noqa: PLR0913 - all of a copy
@@ -60,7 +66,10 @@ class RemoteCopy:
         self._inbox = inbox
         self._streams = streams
         self._is_only_copy = is_only_copy
-        ssh.client_command(spec.variables)  # If the ssh command is unusable, raise now and not in a background thread.
+        self._is_local = claim["node_id"] == claim["holder"]
+        if not self._is_local:
+            ssh.client_command(spec.variables)  # If ssh is unusable, raise now and not in a background thread.
+        self._files: CopyFiles | None = None
 
         may_use_terminal = is_only_copy and streams == STANDARD_STREAMS
         self._may_prompt = may_use_terminal and terminal.foreground_group() == os.getpgrp()
@@ -94,7 +103,8 @@ class RemoteCopy:
     def _connect_and_serve(self) -> str:
         """Logs in to the node, and serves the connection until it ends. Returns the reason why it ended."""
         caller = ssh.SshEnvironment(variables=self._spec.variables, directory=self._spec.directory)
-        hosts, python = ssh.candidate_hosts(self._claim), self._claim["launch"]["python"]
+        hosts = [None] if self._is_local else ssh.candidate_hosts(self._claim)
+        python = self._claim["launch"]["python"]
         for connection, first in self._login.connect_to_hosts(caller, hosts, RELAY_FLAG, python):
             if self._send_job_and_receive_reports(connection, first):
                 return "the ssh connection has ended"
@@ -128,7 +138,7 @@ class RemoteCopy:
             size=terminal.window_size(),
             patience_s=self._claim["ttl_s"],
         )
-        link.send(request)
+        link.send(self._with_files_or_script_check(request, link))
         start_daemon_thread(lambda: self._send_heartbeats(link))
         start_daemon_thread(lambda: self._watch_ssh_exit(connection, link))
 
@@ -140,9 +150,24 @@ class RemoteCopy:
                 link.close()
                 break
             if not isinstance(message, LinkPong):
-                self._post_to_inbox(message)
+                (self._post_to_inbox if self._files is None else self._files.handle)(message)
         events.close_descriptors(connection.read_fd)
         return self._link is link
+
+    def _with_files_or_script_check(self, request: RelayRequest, link: SshLink) -> RelayRequest:
+        spec = self._spec
+        if spec.files is None:  # The script is read only now, because the user may have edited it during a wait.
+            return request.replace(terms=with_started_script(spec.terms, spec.arguments, spec.directory))
+        from .copy_files import CopyFiles
+
+        key = os.urandom(5).hex()
+        self._files = CopyFiles(spec.files, key, self._launch.node_name, link.send, self._post_to_inbox)
+        return request.replace(files=spec.files, folder_key=key)
+
+    @property
+    def fetch(self) -> Fetch | None:
+        """The fetch of this copy's results, once it has begun."""
+        return self._files and self._files.fetch
 
     def _send_heartbeats(self, link: SshLink) -> None:
         """Pings the remote node regularly, and aborts the connection if no reply comes within the claim's time to live.
@@ -177,11 +202,15 @@ class RemoteCopy:
         """Closes the connection, and reports the copy as failed unless its exit has already been reported."""
         self._login.stop()
         node = self._launch.node_name
+        if self._files is not None:
+            self._files.close(reason)
+            reason += f"; its output stays in {node}:{self._files.folder}" * self._has_started
         if self._has_started:
             end = exit_report_for_error(Unreachable(f"lost the connection to {node}, which ends the command: {reason}"))
         else:  # Nothing has run yet, so the job may skip this node and try another.
             end = exit_report_for_error(Unreachable(f"cannot start the command on {node} by ssh: {reason}"), skip=True)
-        self._post_to_inbox(end)
+        if self.fetch is None:
+            self._post_to_inbox(end)
         if self._link is not None:
             self._link.close()
 
@@ -231,7 +260,9 @@ class RemoteCopy:
         if link is None:
             self._abort_connection("it was not needed any more")
             return
-        if isinstance(message, StartCommandRequest):
+        if self.fetch is not None and isinstance(message, ForwardSignal) and message.name in events.TERMINATING_SIGNALS:
+            self._abort_connection(f"it was interrupted by {message.name}")
+        elif isinstance(message, StartCommandRequest):
             # The command is about to start, so begin to forward its standard streams.
             self._output_threads = [
                 start_daemon_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from ..model.keeper_messages import CopyEnded, CopyReady, CopyStarted
 from ..model.plain import JobMessage
-from ..model.spec import CopyLaunch, JobTerms, Variables
+from ..model.spec import CopyLaunch, FileSet, JobTerms, Variables
 
 _LOG_PART_BYTES = 1 << 20
 
@@ -55,6 +55,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
         script: a batch script. It is saved as a file, whose path replaces the command's argument at `script_at`.
         features: the features that the runner's release must support.
         agent_release: the release that the node's agent asks for.
+        files: those of `--send`. The command then runs in a new folder, which the queue fills before the start.
     """
 
     key: str
@@ -71,6 +72,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     script_at: int = 0
     features: Sequence[str] = ()
     agent_release: str = ""
+    files: FileSet | None = None
 
     def with_directory(self, directory: bytes) -> PrepareCopy:
         """Returns this request with another working directory.

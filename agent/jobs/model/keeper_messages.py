@@ -70,11 +70,12 @@ class StopCommandRequest(JobMessage, kind="end"):
 class CopyReady(JobMessage, kind="ready"):
     """Reports that a node has taken over the job's reserved resources, and is ready to start the command.
 
-    In a distributed job, `master_port` is a free port on that node.
+    In a distributed job, `master_port` is a free port on that node. `folder` is the one that awaits the job's files.
     """
 
     master_port: int = 0
     warning: str = ""
+    folder: bytes | None = None
 
 
 class CopyStarted(JobMessage, kind="started"):

@@ -98,6 +98,15 @@ class FilePath(OptionKind):
         return os.fsdecode(value) or None
 
 
+class FilePaths(OptionKind):
+    """One path or several. The flag is repeatable, and a comma is part of the path."""
+
+    hint = "str | PathLike[str] | Iterable[str | PathLike[str]]"
+
+    def from_python(self, value: Any, keyword: str) -> list[str]:  # noqa: ARG002
+        return [*map(os.fsdecode, [value] if isinstance(value, bytes) else as_list(value))]
+
+
 class JobIds(OptionKind):
     """One job or several. The flag is repeatable, and takes commas."""
 

@@ -57,6 +57,27 @@ _LOGIN_VARIABLE_PREFIXES = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
 _AMOUNT_ARGUMENTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
+class FileSet(PlainValue):
+    """The files of a job with `--send`. Its names are relative to the user's working directory.
+
+    Attributes:
+        roots: the paths of that directory, first as the user wrote it, then without links.
+        manifest: the digests of the snapshot's manifest.
+        send, fetch: the names of `--send` and `--fetch`.
+        unsent: the names that the command or its variables mention, and that stay at home.
+    """
+
+    roots: Sequence[bytes]
+    manifest: Sequence[bytes]
+    send: Sequence[bytes]
+    fetch: Sequence[bytes]
+    unsent: Sequence[bytes] = ()
+
+    @property
+    def root(self) -> bytes:
+        return self.roots[0]
+
+
 class JobTerms(PlainValue):
     """The run options of a job: time limits, process settings, and how its command is published as a worker."""
 
@@ -92,6 +113,9 @@ class JobTerms(PlainValue):
     script: bytes = b""
     # The checksum of `script` at submission, by which a later edit is detected.
     script_sum: int | None = None
+    # The script that the command runs, and the checksums that it may have. A node with another copy is skipped.
+    started_script: bytes | None = None
+    started_script_sums: Sequence[int] | None = None
     # True if the job was started in the user's home directory. It then runs in the user's home on each node.
     follows_home: bool = False
     # If True, a program that is built for another CPU architecture is refused, so that another node can be tried.
@@ -141,6 +165,7 @@ class JobSpec(PlainValue):
     terms: JobTerms = JobTerms()
     name: str = ""
     is_distributed: bool = False
+    files: FileSet | None = None
 
     @property
     def required_features(self) -> list[str]:
@@ -153,6 +178,8 @@ class JobSpec(PlainValue):
         names = [name for name in ("whole_cores", "whole_node") if self.request.get(name)]
         if self.is_distributed:
             names.append("distributed")
+        if self.files is not None:
+            names.append("send")
         if self.terms.warning_signal:
             names.append("signal")
         names += features_required_by(self.terms, "term")
@@ -191,7 +218,7 @@ class CopyLaunch(PlainValue):
     """What a node needs to start one copy of a job.
 
     `assigned` holds the environment variables that shoal sets. `socket` is the API socket of the agent that granted the
-    claim.
+    claim. `awaits_files` is True if `directory` is filled only after the keeper has reported that it is ready.
     """
 
     arguments: Sequence[bytes]
@@ -200,6 +227,7 @@ class CopyLaunch(PlainValue):
     claim: ClaimRow
     handover: str
     socket: str
+    awaits_files: bool = False
 
     @property
     def node_name(self) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...errors import BadArgument
+from ..keeper.started_script import with_started_script
 from ..model.hidden_scripts import original_path
 from ..model.plain import PlainValue
 from ..model.spec import IN_PLACE_VARIABLE
@@ -23,6 +24,7 @@ from .build_spec import (
     ignored_sbatch_warnings,
     missing_program_warnings,
     unreplaced_port_placeholder_warnings,
+    with_sent_files,
 )
 from .gpu_programs import (
     apply_program_gpu_constraints,
@@ -97,7 +99,12 @@ def build_submission(
         *job_container_warnings(spec),
         *distributed_launcher_warnings(spec),
     ]
-    return Submission(batch=batch, tasks=tasks, warnings=warnings)
+    spec, omissions = with_sent_files(batch.spec, options, is_durable=True)
+    if spec.files is not None and (batch.log or batch.error_log):
+        warnings.append("the log is written on the job's node, and is not fetched; shoal logs prints it")
+    if spec.files is None and not batch.script:
+        spec = spec.replace(terms=with_started_script(spec.terms, spec.arguments, spec.directory))
+    return Submission(batch=batch.replace(spec=spec), tasks=tasks, warnings=[*warnings, *omissions])
 
 
 def find_job_script(options: JobOptions) -> JobScript | None:

@@ -68,6 +68,11 @@ class RunnerSession:
         self.runner: RemoteProcess = RemoteProcess(node_id)
         self._name = name
 
+    def send(self, message: JobMessage) -> None:
+        """Sends a message on this very connection, if it is open. Any thread may call it."""
+        if self.writer is not None:
+            self.writer.send(message)
+
     def run(self, inbox: EventQueue, socket: str, ssh_environment: SshEnvironment, queue_id: str) -> None:
         """Logs in, and then posts the node's messages to `inbox` until the connection closes. Runs in its own thread.
 

@@ -63,3 +63,8 @@ def tcp_sockets(state: str, pids: Iterable[int] | None = None) -> Iterator[Any]:
 def interface_with_address(host: str) -> bytes:
     names = (name for name, addresses in psutil.net_if_addrs().items() for entry in addresses if entry.address == host)
     return os.fsencode(next(names, ""))
+
+
+def mounts() -> list[tuple[bytes, bytes]]:
+    """Returns the mount point and the type of each file system."""
+    return [(os.fsencode(mount.mountpoint), mount.fstype.encode()) for mount in psutil.disk_partitions(all=True)]

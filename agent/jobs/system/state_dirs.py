@@ -27,6 +27,16 @@ def jobs_directory() -> str:
     return os.path.join(user_state_directory(), "jobs")
 
 
+def work_directory(key: str) -> str:
+    """Returns the private folder in which a copy of a job with `--send` runs."""
+    return os.path.join(user_state_directory(), "work", key)
+
+
+def work_directory_for_users(key: str) -> str:
+    """Tells the user where such a folder is on another node, if that node cannot be asked."""
+    return f"~/.local/state/shoal/work/{key}"
+
+
 def node_directory(node_id: str) -> str:
     return os.path.join(jobs_directory(), node_id)
 

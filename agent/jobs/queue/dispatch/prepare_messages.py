@@ -49,6 +49,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
     # A retry appends, as do tasks and copies that share a file, so that the job loses none of its own output.
     is_first = attempt_number == 1
 
+    terms = with_cpu_fallback_label(spec.terms, answer.get("need") or {})
     messages: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
         # Add what is specific to this copy.
@@ -68,7 +69,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
         message = PrepareCopy(
             key=attempt.id_of_copy(rank),
             launch=launch.replace(assigned=assigned_variables),
-            terms=with_cpu_fallback_label(spec.terms, answer.get("need") or {}),
+            terms=terms.replace(started_script=None) if is_local else terms,
             variables=local_variables if is_local else without_login_variables(spec.variables),
             is_local=is_local,
             log=batch.expand_log_pattern(batch.log, placeholders) if batch.log else default_log,
@@ -80,6 +81,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             script_at=batch.script_at,
             features=spec.required_features,
             agent_release=claim["launch"].get("version", ""),
+            files=spec.files,
         )
         # Test that the message can be encoded. If that failed later, in the sending thread, it would break the
         # connection that all jobs on the node share.

@@ -1,0 +1,65 @@
+"""Relates paths to the folder that a job sends. A *name* is a normalized path relative to that folder. No I/O."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from ..model.spec import FileSet, Variables
+
+# The variables whose paths would lead a job back to the node's own copy of the folder.
+_PATH_VARIABLES = (b"PATH", b"PYTHONPATH", b"SLURM_SUBMIT_DIR")
+# Matches an argument that is an absolute path, alone or as in `--config=/a` and `data=/a`.
+_PATH_ARGUMENT = re.compile(rb"([\w.+-]+=)?(/.*)", re.DOTALL)
+# The names that are sent or fetched only if the user names them: git's own folder, and the usual places of secrets.
+_PRIVATE_NAME = re.compile(
+    rb"\.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)|.*\.env|id_(rsa|ecdsa|ed25519)", re.DOTALL
+)
+
+
+def is_private(file_name: bytes) -> bool:
+    return _PRIVATE_NAME.fullmatch(file_name) is not None
+
+
+def is_fetched(name: bytes, wanted: Iterable[bytes]) -> bool:
+    """Returns True if the names of `--fetch` cover a file. A job's own `.git` must not be merged into the user's."""
+    rests = (name if each == b"." else name.removeprefix(each) for each in wanted if is_within(name, [each]))
+    return any(not any(map(is_private, rest.split(b"/"))) for rest in rests)
+
+
+def is_within(name: bytes, folders: Iterable[bytes]) -> bool:
+    """Returns True if `name` is one of the names `folders`, or lies in one."""
+    return any(folder in (b".", name) or name.startswith(folder + b"/") for folder in folders)
+
+
+def name_of(path: bytes, *roots: bytes) -> bytes | None:
+    """Returns the name of a path, or None if it leads out of the folder. `roots` are the folder's absolute paths."""
+    names = (os.path.relpath(os.path.join(root, path), root) for root in roots)
+    return next((name for name in names if name.partition(b"/")[0] != b".."), None)
+
+
+def absolute_paths_in(arguments: Sequence[bytes], variables: Variables) -> Iterator[bytes]:
+    """Yields the paths that `relocate` may change."""
+    yield from (found[2] for found in map(_PATH_ARGUMENT.fullmatch, arguments) if found)
+    yield from (path for name in _PATH_VARIABLES for path in variables.get(name, b"").split(b":") if path[:1] == b"/")
+
+
+def relocate(
+    files: FileSet, folder: bytes, arguments: Sequence[bytes], variables: Variables
+) -> tuple[list[bytes], dict[bytes, bytes]]:
+    """Returns a command and its variables with the absolute paths of the user's files leading into `folder`."""
+
+    def moved(path: bytes) -> bytes:
+        root = next((root for root in files.roots if is_within(path, [root])), None)
+        name = root and name_of(path, root)
+        if not (root and name) or name in files.unsent or not is_within(name, (*files.send, *files.fetch)):
+            return path
+        # The rest stays as it is, because it may be the rest of a shell's command line.
+        return folder + path.removeprefix(root)
+
+    def moved_argument(word: bytes) -> bytes:
+        return (found[1] or b"") + moved(found[2]) if (found := _PATH_ARGUMENT.fullmatch(word)) else word
+
+    lists = {name: b":".join(map(moved, variables[name].split(b":"))) for name in _PATH_VARIABLES if name in variables}
+    return [*map(moved_argument, arguments)], {**variables, **lists}

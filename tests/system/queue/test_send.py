@@ -1,0 +1,195 @@
+"""`--send` and `--fetch` through a real sshd. The project and shoal's state are on alpha's own disk."""
+
+import json
+import random
+import shutil
+import sys
+import time
+
+import pytest
+
+pytestmark = pytest.mark.root
+
+
+class Project:
+    """A folder that only alpha has. `path` is where the test sees it."""
+
+    def __init__(self, site):
+        self.site, self.path, self.inside = site, site.alpha.disk / "project", site.local / "project"
+        self.work = site.home() / ".local/state/shoal/work"
+        site.alpha.run(f"mkdir {self.inside}")
+
+    def run(self, script, *, check=True):
+        prefix = f"cd {self.inside}; export XDG_STATE_HOME={self.site.local}/state"
+        return self.site.alpha.run(f"{prefix}; {script}", check=check)
+
+    def submit(self, words):
+        return self.run(f"shoal submit {words}").stdout.strip()
+
+    def wait(self, job):
+        self.run(f"shoal wait --job {job} --timeout 100 || [ $? = 1 ]")
+        return json.loads(self.run(f"shoal jobs -o json {job}").stdout)["jobs"]
+
+    def read(self, folder=""):
+        return {path.name: path.read_bytes().decode("latin-1") for path in (self.path / folder).iterdir()}
+
+
+@pytest.fixture
+def project(site):
+    yield Project(site)
+    site.wait_until(lambda: not site.alpha.kill(), "the end of the queue")
+    logs = [path.read_text() for path in site.alpha.disk.glob("state/shoal/jobs/*/queue.log")]
+    for machine in site.machines:
+        for folder in machine.disk.iterdir():
+            shutil.rmtree(folder)
+    assert "Traceback" not in "".join(logs), logs
+
+
+def test_a_node_with_another_script_is_skipped_but_a_waiting_job_may_be_edited(project, site):
+    for machine, word in ((site.alpha, "new"), (site.beta, "old")):
+        machine.run(f"mkdir -p {project.inside}; echo 'echo {word}' >{project.inside}/job.sh")
+    refusal = project.run("shoal exec --on beta -- sh job.sh", check=False)
+    assert (refusal.returncode, refusal.stdout) == (5, "")
+    assert "job.sh on beta differs from yours; --send ." in refusal.stderr
+    (task,) = project.wait(project.submit("--on beta -- sh job.sh"))
+    assert (task["state"], task["attempt"], "differs from yours" in task["reason"]) == ("failed", 0, True)
+
+    gate = project.submit("--on alpha -- sh -c 'until [ -e go ]; do sleep 0.05; done'")
+    job = project.submit(f"--on beta --after {gate} -- sh job.sh")
+    project.run("echo 'echo old' >job.sh; touch go")
+    assert project.wait(job)[0]["state"] == "done"
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta"])
+def test_exec_runs_in_a_private_copy_and_fetches_after_a_failure(project, node):
+    project.run("echo 'cat in >result; touch other; pwd; exit 7' >job.sh; echo data >in; touch .env")
+    done = project.run(f"shoal exec --on {node} --send . --fetch result -- sh $PWD/job.sh", check=False)
+    assert (done.returncode, project.read()["result"], "other" in project.read()) == (7, "data\n", False)
+    assert f"kept in {node}:{done.stdout.strip()}: other" in done.stderr
+    assert "not sent: .env" in done.stderr
+
+
+def test_exec_exits_with_4_after_a_clash_or_a_path_that_no_copy_wrote(project):
+    project.run("touch in; echo mine >result")
+    line = "shoal exec --on beta --send in --fetch"
+    assert project.run(f"{line} result -- sh -c 'echo job >result'", check=False).returncode == 4
+    assert sorted(project.read().values()) == ["", "job\n", "mine\n"]
+    assert project.run(f"{line} absent -- true", check=False).returncode == 4
+    project.run(f"{line} last --copies 2 -- sh -c '[ $SHOAL_RANK = 0 ] || {{ sleep 0.5; touch last; }}'")
+    assert ("last" in project.read(), [*project.work.iterdir()]) == (True, [])
+
+
+def test_retries_and_later_jobs_get_what_was_fetched_after_any_end(project, site):
+    project.run("echo out >.gitignore; mkdir out; echo 'echo $SHOAL_ATTEMPT >>out/steps; [ $SHOAL_ATTEMPT = 3 ]' >a.sh")
+    flags = "--on beta --send . --fetch out"
+    first = project.submit(f"{flags} --retries 2 -- sh a.sh")
+    second = project.submit(f"{flags} --after {first} --time 2s -- sh -c 'cp out/steps out/seen; sleep 60'")
+    third = project.submit(f"{flags} --after-any {second} -- sh -c 'cat out/* >all; mv all out; touch ~/up; sleep 60'")
+    project.run("rm a.sh")
+    site.wait_until((site.home() / "up").exists, "the third job")
+    project.run(f"shoal cancel {third}")
+    assert [project.wait(job)[0]["state"] for job in (first, second, third)] == ["done", "timeout", "cancelled"]
+    assert project.read("out") == {"steps": "1\n2\n3\n", "seen": "1\n2\n3\n", "all": "1\n2\n3\n" * 2}
+    site.wait_until(lambda: not [*project.work.iterdir()], "the removal of the copies")
+
+
+def test_a_clash_leaves_a_task_done_and_a_missing_path_fails_it_without_stopping_other_copies(project):
+    project.run("touch in")
+    tasks = project.wait(project.submit("--on beta --array 1-2 --send in --fetch last -- sh -c 'echo {} >last'"))
+    assert ([task["state"] for task in tasks], sorted(project.read().values())) == (["done"] * 2, ["", "1\n", "2\n"])
+    assert sum("saved last.shoal-" in (task["reason"] or "") for task in tasks) == 1
+
+    (task,) = project.wait(project.submit("--array 5 --send in --fetch 'own/{}.txt' -- touch 'own/{}.txt'"))
+    assert (task["state"], project.read("own")) == ("done", {"5.txt": ""})
+    project.run("rm -r own")
+
+    late = "--on beta --copies 2 --send in --fetch late -- sh -c '[ $SHOAL_RANK = 0 ] || { sleep 1; touch late; }'"
+    assert project.wait(project.submit(late))[0]["state"] == "done"
+    project.run("rm late")
+    (task,) = project.wait(project.submit(f"--fetch absent {late}"))
+    assert (task["state"], "did not write absent" in task["reason"], "late" in project.read()) == ("failed", True, True)
+
+
+def test_python_sends_a_slurm_script_that_changes_to_its_submit_directory(project):
+    project.run(r"printf '#!/bin/sh\n#SBATCH -o /dev/null\ncd $SLURM_SUBMIT_DIR && cp in out\n' >job; echo 1 >in")
+    call = "shoal.submit(['./job'], node='beta', send='.', fetch=[pathlib.Path('out')]).wait(100)"
+    project.run(f'{sys.executable} -c "import pathlib, shoal; assert {call}"')
+    assert project.read()["out"] == "1\n"
+
+
+def test_a_program_for_another_processor_is_noticed_after_it_has_arrived(project):
+    project.run(r"cp /bin/true program; printf '\002\000' | dd of=program bs=1 seek=18 conv=notrunc")
+    done = project.run("shoal exec --on beta,gamma --send . -- ./program", check=False)
+    assert (done.returncode, "is not built for beta" in done.stderr, "skipped" in done.stderr) == (126, True, True)
+
+
+@pytest.mark.parametrize(
+    ("full", "words"),
+    [
+        ("snapshot", "cannot keep a copy of the files to send"),
+        ("node", "cannot send the files to beta: No space left"),
+        ("results", "cannot fetch out/large: No space left on device; look in beta:"),
+    ],
+)
+def test_a_full_disk_is_named_and_loses_nothing(project, site, full, words):
+    machine, folder = {
+        "snapshot": (site.alpha, site.local / "state"),
+        "node": (site.beta, site.home() / ".local"),
+        "results": (site.alpha, project.inside / "out"),
+    }[full]
+    project.run("head -c 3000000 /dev/urandom >in")
+    machine.run(f"mkdir -p {folder}")
+    machine.run(f"mount -t tmpfs -o size=2m none {folder}", "root")
+    try:
+        done = project.run("shoal exec --on beta --send in --fetch out/ -- cp in out/large", check=False)
+        left = machine.run(f"find {folder} -size +0 -type f").stdout
+    finally:
+        machine.run(f"umount -l {folder}", "root")
+    assert (done.returncode != 0, words in done.stderr, left) == (True, True, ""), done.stderr
+    assert len([*project.work.glob("*/out/large")]) == (full == "results")
+
+
+# Writes its run to the shared home, and 200 results that take a while to fetch.
+WRITER = "echo $1 >>~/runs; for n in $(seq 200); do head -c 99999 in >out/$1.$n; done"
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
+def test_no_result_is_lost_when_the_link_the_queue_or_the_submitter_dies_in_a_transfer(project, site, seed):
+    def reboot():
+        site.alpha.switch_off()
+        site.alpha.boot()
+        site.await_cluster()
+
+    def await_step(has_begun):
+        deadline = time.monotonic() + 100
+        while not has_begun():
+            assert time.monotonic() < deadline
+            time.sleep(0.002)
+        time.sleep(draw.uniform(0, 0.05))
+
+    draw = random.Random(seed)
+    faults = [
+        lambda: site.alpha.kill("ssh"),
+        lambda: site.alpha.kill("queue"),
+        lambda: site.beta.kill("runner"),
+        reboot,
+    ]
+    project.run(f"mkdir out; echo '{WRITER}' >job.sh")
+    expected = {}
+    for number, (fault, step) in enumerate(zip(faults, draw.sample(["send", "fetch"] * 2, 4), strict=True)):
+        (project.path / "in").write_bytes(content := draw.randbytes(20_000_000))
+        expected |= {f"{number}.{each}": content[:99999].decode("latin-1") for each in range(1, 201)}
+        line = f"shoal submit --on beta --send in --send job.sh --fetch out -- sh job.sh {number}"
+        job = project.run(line).stdout.strip()
+        first_result = project.path / f"out/{number}.1"
+        is_sending = lambda: any(project.work.glob("*.filling")) or first_result.exists()  # noqa: B023, E731
+        await_step(is_sending if step == "send" else first_result.exists)
+        fault()
+        visible = (
+            {name: text for name, text in project.read("out").items() if name[0] != "."} if fault is reboot else {}
+        )
+        assert visible.items() <= expected.items()
+        (task,) = project.wait(job)
+        assert (task["state"], task["reason"]) == ("done", None), (number, step)
+        assert project.read("out") == expected
+    assert (site.home() / "runs").read_text().split() == ["0", "1", "2", "3"]
