@@ -149,6 +149,32 @@ def test_a_full_disk_is_named_and_loses_nothing(project, site, full, words):
     assert len([*project.work.glob("*/out/large")]) == (full == "results")
 
 
+def test_results_wait_on_the_node_while_the_submitter_is_down(project, site):
+    script = "touch ~/up; until [ -e ~/go ]; do sleep 0.05; done; echo late >result"
+    job = project.submit(f"--on beta --gpus 1 --send . --fetch result -- sh -c '{script}'")
+    site.wait_until((site.home() / "up").exists, "the job")
+    site.alpha.switch_off()
+    (site.home() / "go").touch()
+    site.wait_until(lambda: not site.beta.call("claims")["claims"], "the release of the claim")
+    site.alpha.boot()
+    site.await_cluster()
+    assert (project.wait(job)[0]["state"], project.read()) == ("done", {"result": "late\n"})
+
+
+def test_the_output_of_an_exec_that_loses_its_connection_stays_on_the_node(project, site):
+    script = "echo kept >result; touch ~/up; sleep 60"
+    start = f"shoal exec --on beta --send . --fetch result -- sh -c '{script}' &"
+    done = project.run(
+        f"{start} until [ -e ~/up ]; do sleep 0.05; done; pkill -KILL -P $! -x ssh; wait $!", check=False
+    )
+    (result,) = project.work.glob("*/result")
+    assert (done.returncode, result.read_text(), f"stays in beta:{result.parent}" in done.stderr) == (
+        69,
+        "kept\n",
+        True,
+    )
+
+
 # Writes its run to the shared home, and 200 results that take a while to fetch.
 WRITER = "echo $1 >>~/runs; for n in $(seq 200); do head -c 99999 in >out/$1.$n; done"
 

@@ -12,9 +12,11 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused, ShoalError, TryAgain, Unreachable, UsageError
+from shoal.agent.jobs.attached.copy_files import CopyFiles
+from shoal.agent.jobs.model.keeper_messages import CopyReady
 from shoal.agent.jobs.model.spec import CopyLaunch, JobSpec, JobTerms
 from shoal.agent.jobs.model.transfer_messages import Block, ClearFolder, TransferFailed
-from shoal.agent.jobs.queue.batch import JobId
+from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.file_records import FileRecords
 from shoal.agent.jobs.sending import block_store, blocks, choosing, job_folder, node_side
 from shoal.agent.jobs.sending.channel import Channels
@@ -426,3 +428,12 @@ def test_the_end_of_the_nodes_file_process_interrupts_a_transfer():
     with pytest.raises(ShoalError, match="gone") as raised:
         channel.receive(Block)
     assert isinstance(raised.value, Unreachable)
+
+
+def test_no_process_of_an_older_release_runs_a_job_with_files(project):
+    spec, posted = snapshot(project)[0], []
+    assert (spec.required_features, BatchJob(spec=spec).min_queue_release) == (["send"], "0.19.0")
+    CopyFiles(spec.files, "key", "beta", pytest.fail, posted.append).handle(CopyReady())
+    assert [(end.skip, end.error_message) for end in posted] == [
+        (True, "the shoal that ssh starts on beta is too old for --send")
+    ]
