@@ -43,7 +43,7 @@ class BlocksWanted(TransferMessage, kind="blocks-wanted"):
     digests: Sequence[bytes]
 
 
-class Block(TransferMessage, kind="block"):
+class FileBlock(TransferMessage, kind="block"):
     """A part of the files' contents, with its SHA-256."""
 
     data: bytes

@@ -4,7 +4,7 @@
 into *blocks*, which a `BlockStore` keeps by their hash. A *manifest* lists the files and the blocks, and is stored as
 blocks itself. `home_side` and `node_side` talk over a `channel` in the job's existing connection:
 
-    home    FillFolder -->                 Block... -->
+    home    FillFolder -->             FileBlock... -->
     node                 <-- BlocksWanted               <-- StepDone
 
     home    FetchResults -->                              ResultsSaved -->               ClearFolder -->

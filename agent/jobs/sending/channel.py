@@ -13,7 +13,7 @@ from queue import SimpleQueue
 
 from ...errors import ShoalError, TryAgain, Unreachable
 from ..model.plain import JobMessage
-from ..model.transfer_messages import Block, BlockTaken, StepDone, TransferFailed, TransferMessage
+from ..model.transfer_messages import BlockTaken, FileBlock, StepDone, TransferFailed, TransferMessage
 from .blocks import digest_of
 
 _WINDOW_BLOCKS = 8
@@ -68,7 +68,7 @@ class Channel:
         self.raise_if_aborted()
         self._window.acquire()
         self.raise_if_aborted()
-        self.send(Block(data=data, digest=digest))
+        self.send(FileBlock(data=data, digest=digest))
 
     def send_blocks(self, blocks: Iterable[bytes]) -> None:
         """Sends a run of blocks for `receive_blocks`."""
@@ -77,13 +77,13 @@ class Channel:
         self.send(StepDone())
 
     def receive_block(self, digest: bytes) -> bytes:
-        return self._take(self.receive(Block), digest)
+        return self._take(self.receive(FileBlock), digest)
 
     def receive_blocks(self) -> Iterator[bytes]:
-        while isinstance(message := self.receive(Block, StepDone), Block):
+        while isinstance(message := self.receive(FileBlock, StepDone), FileBlock):
             yield self._take(message, message.digest)
 
-    def _take(self, block: Block, digest: bytes) -> bytes:
+    def _take(self, block: FileBlock, digest: bytes) -> bytes:
         self.send(BlockTaken())
         if digest_of(block.data) != digest:
             raise TryAgain("a part of the files is damaged")

@@ -15,7 +15,7 @@ from shoal.agent.errors import Refused, ShoalError, TryAgain, Unreachable, Usage
 from shoal.agent.jobs.attached.copy_files import CopyFiles
 from shoal.agent.jobs.model.keeper_messages import CopyReady
 from shoal.agent.jobs.model.spec import CopyLaunch, JobSpec, JobTerms
-from shoal.agent.jobs.model.transfer_messages import Block, ClearFolder, TransferFailed
+from shoal.agent.jobs.model.transfer_messages import ClearFolder, FileBlock, TransferFailed
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.file_records import FileRecords
 from shoal.agent.jobs.sending import block_store, blocks, choosing, job_folder, node_side
@@ -53,7 +53,7 @@ class Link:
 
     @property
     def block_bytes(self):
-        return sum(len(message.data) for message in self.messages if isinstance(message, Block))
+        return sum(len(message.data) for message in self.messages if isinstance(message, FileBlock))
 
 
 class Copy:
@@ -426,7 +426,7 @@ def test_the_end_of_the_nodes_file_process_interrupts_a_transfer():
     channel = channels.add()
     channels.deliver(TransferFailed(problem="gone"))
     with pytest.raises(ShoalError, match="gone") as raised:
-        channel.receive(Block)
+        channel.receive(FileBlock)
     assert isinstance(raised.value, Unreachable)
 
 
