@@ -36,7 +36,8 @@ OTHER_OPTIONS = {
         output help socket socket_path report on_wait""",
     "are terms of a claim": """claim claim_id id anywhere wait wait_s waited_s ttl ttl_s hold note handover grace
         grace_s graceful job adopt_s attached extendable worker idle_limit_s check""",
-    "say how a job or a worker runs": """name cwd env log error_log array each_line distributed start start_time version
+    "say how a job or a worker runs": """send fetch
+        name cwd env log error_log array each_line distributed start start_time version
         update restart stop_first idle""",
     "are stored with a job, by its table": " ".join(name for name, row in OPTIONS.items() if row.term or row.batch),
     "change how needs are estimated": """workload_class class literally context context_tokens without takes_turns alone
