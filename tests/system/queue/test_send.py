@@ -69,6 +69,33 @@ def test_exec_runs_in_a_private_copy_and_fetches_after_a_failure(project, node):
     assert "not sent: .env" in done.stderr
 
 
+def test_the_copy_has_the_chosen_files_with_their_links_modes_and_times(project):
+    project.run("mkdir -p data venv .aws; touch data/set venv/pyvenv.cfg .aws/key .env; echo data >.gitignore")
+    project.run("echo x >a; chmod 750 a; touch -d @5 a; ln -s $PWD/a inner; ln -s /etc/hosts outer")
+    listing = "find . -type f | sort; readlink inner outer; stat -c %a,%Y a; cp -p a b"
+    done = project.run(f"shoal exec --on beta --send . --send .env --fetch b -- sh -c '{listing}'")
+    assert done.stdout.split() == ["./.env", "./.gitignore", "./a", "a", "/etc/hosts", "750,5"]
+    assert "not sent: .aws, data, venv;" in done.stderr
+    assert project.run("stat -c %a,%Y b").stdout == "750,5\n"
+
+
+def test_bad_input_is_refused_before_anything_runs(project, site):
+    project.run("truncate -s 300M large; ln -s /tmp link")
+    other = site.beta.submit("-- true")
+    refusals = {
+        "shoal exec --send .": "the largest are large",
+        "shoal exec --send ..": "outside the working directory",
+        "shoal exec --fetch a": "needs --send",
+        "shoal exec --send large --fetch link/a": "through a link",
+        "cd; shoal exec --send .": "whole home",
+        f"rm large; unset XDG_STATE_HOME; shoal submit --send . --after {other}@beta": "another node's queue",
+    }
+    for line, words in refusals.items():
+        done = project.run(f"{line} --on beta -- touch ~/ran", check=False)
+        assert (done.returncode, words in done.stderr) == (2, True), done.stderr
+    assert not (site.home() / "ran").exists()
+
+
 def test_exec_exits_with_4_after_a_clash_or_a_path_that_no_copy_wrote(project):
     project.run("touch in; echo mine >result")
     line = "shoal exec --on beta --send in --fetch"
