@@ -1,6 +1,8 @@
 """`--send` and `--fetch` through a real sshd. The project and shoal's state are on alpha's own disk."""
 
+import hashlib
 import json
+import os
 import random
 import shutil
 import sys
@@ -94,6 +96,42 @@ def test_bad_input_is_refused_before_anything_runs(project, site):
         done = project.run(f"{line} --on beta -- touch ~/ran", check=False)
         assert (done.returncode, words in done.stderr) == (2, True), done.stderr
     assert not (site.home() / "ran").exists()
+
+
+def test_too_many_files_and_a_growing_file_are_refused(project):
+    project.run("mkdir many; cd many; seq 50001 | xargs touch; cd ..; truncate -s 200M log")
+    done = project.run("shoal exec --on beta --send many -- true", check=False)
+    assert (done.returncode, "more than 50000 files" in done.stderr) == (2, True)
+    grow = "while :; do echo >>log; done >/dev/null 2>&1 & trap 'kill $!' EXIT"
+    done = project.run(f"{grow}; shoal exec --on beta --send log -- true", check=False)
+    assert (done.returncode, "log: it changed while it was read" in done.stderr) == (2, True)
+
+
+def test_an_editable_install_imports_the_sent_code(project, site):
+    project.run(f"{sys.executable} -m venv --without-pip ~/venv; mkdir src; echo 'print(__file__)' >src/own.py")
+    project.run("echo $PWD/src >$(echo ~/venv/lib/python*/site-packages)/own.pth")
+    done = project.run("shoal exec --on beta --send . -- ~/venv/bin/python -c 'import own'")
+    assert done.stdout.startswith(f"{site.home()}/.local/state/shoal/work/")
+
+
+def test_a_result_is_written_neither_through_a_link_nor_into_git(project):
+    project.run("mkdir out elsewhere .git; ln -s ../elsewhere out/link; touch in")
+    script = "mkdir -p out/link .git; touch out/link/a .git/HEAD out/b"
+    done = project.run(f"shoal exec --on beta --send in --fetch . -- sh -c '{script}'", check=False)
+    assert (done.returncode, "outside the paths of --fetch" in done.stderr) == (4, True)
+    assert (project.read("elsewhere"), project.read(".git"), (project.path / "out/b").exists()) == ({}, {}, True)
+
+
+def test_unused_contents_expire_on_both_sides_but_not_those_of_a_waiting_job(project, site):
+    stores = (site.alpha.disk / "state/shoal/files", site.home() / ".local/state/shoal/files")
+    project.run("echo unused >a; echo waiting >b; echo new >c; shoal exec --on beta --send a -- true")
+    gate = project.submit("--on alpha -- sh -c 'until [ -e go ]; do sleep 0.05; done'")
+    job = project.submit(f"--on beta --after {gate} --send b -- grep waiting b")
+    for path in (path for store in stores for path in store.iterdir()):
+        os.utime(path, (0, time.time() - 8 * 86400))
+    project.run("shoal exec --on beta --send c -- true; touch go")
+    assert project.wait(job)[0]["state"] == "done"
+    assert [store for store in stores if (store / hashlib.sha256(b"unused\n").hexdigest()).exists()] == []
 
 
 def test_exec_exits_with_4_after_a_clash_or_a_path_that_no_copy_wrote(project):
