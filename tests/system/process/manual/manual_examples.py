@@ -4,7 +4,20 @@
 
 `--write` updates the page with the real output where the two differ. `--big` runs only the code blocks that are marked
 `big`, which are otherwise skipped. All pages of one run share a simulated machine (see `manual_lab`).
-docs/internals/contributing.md describes the HTML comments with which a page marks its code blocks.
+
+- In a `console` block, each `$` line must print the output shown. Ids, times and ports may differ, and `...` stands
+  for any text.
+- In an `sh` block, each line must exit with 0.
+- A `python` block must print the `text` block that follows it.
+- A block whose first line is a comment with a file's name is saved as that file.
+
+An HTML comment directly before a block changes its test:
+
+- `meanwhile: COMMAND` runs a command first. `PROGRAMS` in `manual_lab.py` lists the helpers.
+- `varies: PATTERN` lets the matching output differ.
+- `until: COMMAND` stops the block's last command when COMMAND succeeds.
+- `big` runs the block only with `--big`.
+- `tested in PATH` leaves the block to that test, which reads it with `left_to` in `tests/docs/pages.py`.
 """
 
 import re
