@@ -207,4 +207,10 @@ class StartBarrier:
 
 def exit_report_for_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
     """Returns the report that one copy of a job has ended with `error`. With `skip`, the job may try another node."""
-    return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)
+    problem = {key: to_encodable(value) if isinstance(value, str) else value for key, value in error.to_wire().items()}
+    return CopyEnded(code=error.exit_code, problem=problem, skip=skip)
+
+
+def to_encodable(text: str) -> str:
+    """Returns a text that can be sent and stored, also if it names a file whose name is not UTF-8."""
+    return text.encode(errors="replace").decode()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from ...errors import ShoalError, TryAgain, Unreachable
 from ..detached.runner_messages import CopyStatus, EndKeeper, WatchCopyStatus
-from ..model.keeper_messages import FAILED, CopyEnded, exit_report_for_error
+from ..model.keeper_messages import FAILED, CopyEnded, exit_report_for_error, to_encodable
 from ..model.plain import JobMessage
 from ..model.spec import FileSet
 from ..model.transfer_messages import TransferMessage
@@ -227,6 +227,6 @@ class Transfers:
 
 def _with_outcome(end: CopyEnded, failures: list[str], warnings: list[str]) -> CopyEnded:
     if failures and not end.code:
-        end = end.replace(code=1, cause=FAILED, reason=failures[0])
+        end = end.replace(code=1, cause=FAILED, reason=to_encodable(failures[0]))
         failures = failures[1:]
-    return end.replace(disk_warning="; ".join(filter(None, (end.disk_warning, *failures, *warnings))))
+    return end.replace(disk_warning=to_encodable("; ".join(filter(None, (end.disk_warning, *failures, *warnings)))))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from queue import SimpleQueue
 
 from ...errors import ShoalError, TryAgain, Unreachable
+from ..model.keeper_messages import to_encodable
 from ..model.plain import JobMessage
 from ..model.transfer_messages import BlockTaken, FileBlock, StepDone, TransferFailed, TransferMessage
 from .blocks import digest_of
@@ -113,7 +114,7 @@ class Channels:
         try:
             yield channel
         except Exception as error:
-            channel.send(TransferFailed(problem=explain_error(error)))
+            channel.send(TransferFailed(problem=to_encodable(explain_error(error))))
             raise
         finally:
             del self._open[channel.name]

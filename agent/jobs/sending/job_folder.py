@@ -18,6 +18,7 @@ from typing import Any
 from ...errors import BadFrame
 from ...protocol.frames import decode, pack_fields
 from ..keeper.run_environment import remove_tmpdir
+from ..model.keeper_messages import to_encodable
 from ..model.plain import PlainValue
 from ..model.spec import CopyLaunch, FileSet, Variables
 from ..system import state_dirs
@@ -152,7 +153,7 @@ class JobFolder:
             ],
             kept=kept[:_MAX_KEPT_NAMES],
             kept_count=len(kept),
-            problem=problem,
+            problem=to_encodable(problem),
         )
 
     def clear(self, saved: Iterable[FileEntry], wanted: Sequence[bytes]) -> None:

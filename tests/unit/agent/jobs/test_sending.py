@@ -13,16 +13,18 @@ from pathlib import Path
 import pytest
 from shoal.agent.errors import Refused, ShoalError, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs.attached.copy_files import CopyFiles
-from shoal.agent.jobs.model.keeper_messages import CopyReady
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, exit_report_for_error
 from shoal.agent.jobs.model.spec import CopyLaunch, JobSpec, JobTerms
 from shoal.agent.jobs.model.transfer_messages import ClearFolder, FileBlock, TransferFailed
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.file_records import FileRecords
+from shoal.agent.jobs.queue.transfers import _with_outcome
 from shoal.agent.jobs.sending import block_store, blocks, choosing, job_folder, node_side
 from shoal.agent.jobs.sending.channel import Channels
 from shoal.agent.jobs.sending.home_side import Fetch, failures_of, files_received, send_files
 from shoal.agent.jobs.sending.results import ResultSaver
 from shoal.agent.jobs.sending.snapshot import with_snapshot
+from shoal.agent.protocol.frames import pack_fields
 
 from tests.prerequisites import program
 
@@ -437,3 +439,12 @@ def test_no_process_of_an_older_release_runs_a_job_with_files(project):
     assert [(end.skip, end.error_message) for end in posted] == [
         (True, "the shoal that ssh starts on beta is too old for --send")
     ]
+
+
+def test_reports_can_name_a_file_that_is_not_utf8():
+    name, failed = os.fsdecode(b"caf\xe9"), []
+    with pytest.raises(TryAgain), Channels(failed.append).use():
+        raise TryAgain(name)
+    ends = _with_outcome(CopyEnded(code=0), [name], [name]), exit_report_for_error(Refused(name, hint=name))
+    for message in (*failed, *ends):
+        assert b"caf?" in pack_fields(message.to_map())
