@@ -101,7 +101,7 @@ class JobFolder:
     def _walk(self, folder: bytes, wanted: Sequence[bytes]) -> Iterator[tuple[bytes, os.stat_result | None]]:
         """Yields everything in a folder, children first. It does not enter a generated folder, and gives it no status.
 
-        It enters one that holds a `wanted` name.
+        It enters one that holds a `wanted` name. It yields a folder that it may not read, but nothing in it.
         """
         for child in sorted(os.listdir(self._path(folder))):
             name = folder + child
@@ -110,11 +110,16 @@ class JobFolder:
                 if is_generated(self._path(name)) and not any(is_within(each, [name]) for each in wanted):
                     yield name, None
                     continue
-                yield from self._walk(name + b"/", wanted)
+                if self._may_enter(name):
+                    yield from self._walk(name + b"/", wanted)
             yield name, status
 
+    def _may_enter(self, folder: bytes) -> bool:
+        """Returns False for a folder that is closed to the user, such as one that a container has made as root."""
+        return os.access(self._path(folder), os.R_OK | os.X_OK)
+
     def _survey(self, wanted: Sequence[bytes]) -> Iterator[tuple[bytes, os.stat_result | None, bool]]:
-        """Like `_walk`, but adds whether each is a file that the job has made or changed.
+        """Like `_walk`, but adds whether each is output: a new or changed file, or a closed folder.
 
         Sizes do not count, because a power cut may have emptied a sent file, which must not replace the user's.
         """
@@ -122,7 +127,7 @@ class JobFolder:
             mtimes, filled_at = decode(file.read())["mtimes"], os.fstat(file.fileno()).st_mtime_ns
         for name, status in self._walk(b"", wanted):
             if status is None or stat.S_ISDIR(status.st_mode):
-                yield name, status, False
+                yield name, status, status is not None and not self._may_enter(name)
             else:
                 yield name, status, mtimes.get(name) != status.st_mtime_ns or status.st_ctime_ns > filled_at
 
@@ -134,7 +139,10 @@ class JobFolder:
         for name, status, is_output in self._survey(wanted):
             if status is None or not is_output:
                 continue
-            if stat.S_ISREG(status.st_mode) and is_fetched(name, wanted):
+            if stat.S_ISDIR(status.st_mode):
+                if is_fetched(name, wanted) or any(is_within(each, [name]) for each in wanted):
+                    problem = f"{os.fsdecode(name)} is not readable"
+            elif stat.S_ISREG(status.st_mode) and is_fetched(name, wanted):
                 if os.access(self._path(name), os.R_OK):
                     results.append(FileEntry.of(name, status))
                     continue
@@ -167,7 +175,7 @@ class JobFolder:
             with contextlib.suppress(OSError):
                 if status is None:
                     remove_tmpdir(self._path(name))
-                elif stat.S_ISDIR(status.st_mode):
+                elif stat.S_ISDIR(status.st_mode) and not is_output:
                     os.rmdir(self._path(name))
                 elif not is_output or (name in saved_by_name and saved_by_name[name].matches(status)):
                     os.unlink(self._path(name))

@@ -448,3 +448,18 @@ def test_reports_can_name_a_file_that_is_not_utf8():
     ends = _with_outcome(CopyEnded(code=0), [name], [name]), exit_report_for_error(Refused(name, hint=name))
     for message in (*failed, *ends):
         assert b"caf?" in pack_fields(message.to_map())
+
+
+@pytest.mark.parametrize(("wanted", "is_failure"), [("result", False), (".", True), ("result db/table", True)])
+def test_a_closed_folder_stays_on_the_node_and_the_other_results_come_back(project, monkeypatch, wanted, is_failure):
+    write(project, {"a.py": ""})
+    copy = sent(project, fetch=wanted)
+    write(copy.folder, {"result": "1", "db/table": "2"})
+    (copy.folder / "db").chmod(0)
+    with monkeypatch.context() as patch:  # root may read any folder
+        patch.setattr(os, "access", lambda path, _: bool(os.lstat(path).st_mode & 0o400))
+        fetch = copy.fetch()
+    (copy.folder / "db").chmod(0o700)
+    assert (read(project), read(copy.folder)) == ({"a.py": "", "result": "1"}, {"db/table": "2"})
+    assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: db"]
+    assert fetch.failure == is_failure * f"cannot fetch all results: db is not readable; look in beta:{copy.folder}"
