@@ -463,3 +463,16 @@ def test_a_closed_folder_stays_on_the_node_and_the_other_results_come_back(proje
     assert (read(project), read(copy.folder)) == ({"a.py": "", "result": "1"}, {"db/table": "2"})
     assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: db"]
     assert fetch.failure == is_failure * f"cannot fetch all results: db is not readable; look in beta:{copy.folder}"
+
+
+def test_an_array_treats_absolute_paths_as_a_single_job_does(project):
+    write(project, {".gitignore": "data", "data/0.txt": "", "a.csv": ""})
+    spec = snapshot(project, fetch="{}.out", command=["cp", "{}"])[0]
+    task, _ = BatchJob(spec=spec, is_array=True).task_spec_and_variables(1, 0, bytes(project / "a.csv"), 1)
+    copy = Copy(task).send()
+    write(copy.folder, {"a.csv.out": "1"})
+    assert copy.fetch().saved == {b"a.csv.out": b"a.csv.out"}
+
+    spec = snapshot(project, command=["cat", project / "data/{}.txt"])[0]
+    task, _ = BatchJob(spec=spec, is_array=True).task_spec_and_variables(1, 0, None, 1)
+    assert Copy(task).launch.arguments == [b"cat", bytes(project / "data/0.txt")]
