@@ -411,6 +411,11 @@ async def test_a_request_comes_from_the_bound_host_where_that_is_possible(served
     assert [host for _, (host, _) in served.asked] == [seen]
 
 
+async def test_a_request_needs_no_socket_option_that_a_portable_python_lacks(served, monkeypatch):
+    monkeypatch.delattr(socket, "IP_BIND_ADDRESS_NO_PORT", raising=False)
+    assert await send_tcp_request(served.address, b"x", 5.0, source="127.0.0.1") == b"re:x"
+
+
 async def test_a_reply_above_the_limit_of_its_request_is_not_read(served):
     assert await send_tcp_request(served.address, b"x", 5.0, max_reply_bytes=4) == b"re:x"
     assert await send_tcp_request(served.address, b"x", 5.0, max_reply_bytes=3) == ConnectionRefused()
