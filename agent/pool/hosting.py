@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Unpack
 
 from ..client.claim import Claim
+from ..client.methods.holding import accepted_requirement
 from ..errors import BadArgument, UsageError
 from ..protocol.worker_labels import EPOCH, MEMBER, SLOT
 from ..supervision.observer import WatchingClient
@@ -81,7 +82,8 @@ class Hosting:
             reservation = client.reserve(
                 node=node_id, require=spec.require, grace=spec.grace_s, note=note, **spec.demand
             )
-            self.claim: Claim = held.enter_context(reservation)
+            with accepted_requirement.set(spec.require):
+                self.claim: Claim = held.enter_context(reservation)
             claim_id, labels = self.claim.claim_id, {SLOT: index, EPOCH: epoch, MEMBER: member}
             self._publish = partial(client.published, spec.name, claim_id, claim_id=claim_id, labels=labels)
             self._listing.enter_context(self._publish(NO_HANDLE, state="starting"))

@@ -14,6 +14,7 @@ from collections.abc import Generator, Sequence
 from concurrent.futures import Future, wait
 
 from .. import __version__
+from ..client import requests
 from ..client.claim import NotReserved
 from ..client.loops.in_thread import start_in_thread
 from ..client.values import Label, Worker, Workers
@@ -262,9 +263,11 @@ class PoolMember(PoolFollower):
         """Returns True if this node meets the requirement, takes work, and has the resources of a slot free."""
         require = self._spec.require
         here = f'node.id="{self._node_id}"' + (f", ({require})" if require.strip() else "")
+        # The requirement was accepted at the start, so a label that any node has got since must not have it refused.
+        query = requests.build_query("find", requirement=here, labels=False, skip_unclear=True, **self._spec.demand)
         # The agent refuses a custom resource once the last node that had it is gone.
         with contextlib.suppress(BadArgument):
-            return bool(self._client.find(here, labels=False, **self._spec.demand).nodes)
+            return bool(self._client.call(*query)["nodes"])
         return False
 
     def _take(self, index: int) -> bool:

@@ -285,6 +285,18 @@ def test_a_drained_slot_stops_before_its_successor_starts(eventually):
             assert steps == ["start on a", "its node is being drained", "start on b"]
 
 
+def test_a_slot_is_hosted_again_after_a_label_has_made_the_requirement_unclear(eventually):
+    wanted = {"slots": 1, "run": host, "require": "site!=cloud", "memory": "1GiB"}
+    with testing.cluster(a={"site": "office"}, b={}) as nodes, nodes["a"].pool("pool", **wanted) as pool:
+        first = pool.owner("key", PATIENCE)
+        nodes["b"].set_labels({"site": "Cloud"})
+        nodes["a"].wait(require="site=Cloud")
+        with pytest.raises(BadRequirement):
+            nodes["a"].find(wanted["require"])
+        nodes["a"].cancel(first.claim_id)
+        eventually(lambda: pool.owner("key", PATIENCE).instance != first.instance, "a new holder")
+
+
 def test_a_member_that_starts_while_cut_off_does_not_displace_the_majority(eventually):
     with testing.cluster(a={}, b={}, c={}) as nodes:
         # The node c never hears of the holder on a, so its agent cannot mark its own holder as a minority's.
