@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import glob
+import itertools
 import os
 import re
 import stat
@@ -103,13 +104,21 @@ def _name_of_flag(flag: str, path: str, roots: Sequence[bytes]) -> bytes:
 
 
 def _result_folders(root: bytes, typed: Sequence[str], names: Sequence[bytes], selection: Selection) -> set[bytes]:
-    """Returns the folders that a program expects for its results, but that are not sent, as when git ignores them."""
+    """Returns the folders that a program expects for its results, but that are not sent, as when git ignores them.
+
+    Raises UsageError if a sent file is in the way of one, since no node could then fill the job's folder.
+    """
     folders = {
         name if path.endswith("/") or os.path.isdir(os.path.join(root, name)) else os.path.dirname(name)
         for path, name in zip(typed, names, strict=True)
     }
     # In an array, only a task knows what `{}` stands for.
-    return {re.sub(rb"(?s)/?[^/]*\{\}.*", b"", name) for name in folders} - {b"", b".", *selection.folders}
+    folders = {re.sub(rb"(?s)/?[^/]*\{\}.*", b"", name) for name in folders}
+    for folder in folders:
+        for name in itertools.accumulate(folder.split(b"/"), os.path.join):
+            if name in selection.files:
+                raise UsageError(f"--fetch treats {os.fsdecode(name)} as a folder, but it is a file")
+    return folders - {b"", b".", *selection.folders}
 
 
 @contextlib.contextmanager

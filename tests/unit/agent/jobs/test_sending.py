@@ -476,3 +476,10 @@ def test_an_array_treats_absolute_paths_as_a_single_job_does(project):
     spec = snapshot(project, command=["cat", project / "data/{}.txt"])[0]
     task, _ = BatchJob(spec=spec, is_array=True).task_spec_and_variables(1, 0, None, 1)
     assert Copy(task).launch.arguments == [b"cat", bytes(project / "data/0.txt")]
+
+
+@pytest.mark.parametrize("fetch", ["sub/file/", "sub/file/result", "sub/file/deep/{}.out"])
+def test_a_sent_file_cannot_be_a_folder_of_results(project, fetch):
+    write(project, {"sub/file": ""})
+    with pytest.raises(UsageError, match="treats sub/file as a folder"):
+        snapshot(project, fetch=fetch)
