@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Sequence
 
-from ..model.keeper_messages import CopyEnded, CopyReady, CopyStarted
+from ..model.keeper_messages import CopyEnded, CopyReady, CopyStarted, to_encodable
 from ..model.plain import JobMessage
 from ..model.spec import CopyLaunch, FileSet, JobTerms, Variables
 
@@ -187,4 +187,4 @@ def read_log_part(request: ReadLog) -> LogPart:
             status = os.fstat(log.fileno())
             return part.replace(data=log.read(_LOG_PART_BYTES), file=f"{status.st_dev}:{status.st_ino}")
     except OSError as error:
-        return part.replace(problem=f"{os.fsdecode(request.path)}: {error.strerror}")
+        return part.replace(problem=to_encodable(f"{os.fsdecode(request.path)}: {error.strerror}"))

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from shoal.agent.errors import Refused, ShoalError, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs.attached.copy_files import CopyFiles
+from shoal.agent.jobs.detached.runner_messages import ReadLog, read_log_part
 from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, exit_report_for_error
 from shoal.agent.jobs.model.spec import CopyLaunch, JobSpec, JobTerms
 from shoal.agent.jobs.model.transfer_messages import ClearFolder, FileBlock, TransferFailed
@@ -446,7 +447,7 @@ def test_reports_can_name_a_file_that_is_not_utf8():
     with pytest.raises(TryAgain), Channels(failed.append).use():
         raise TryAgain(name)
     ends = _with_outcome(CopyEnded(code=0), [name], [name]), exit_report_for_error(Refused(name, hint=name))
-    for message in (*failed, *ends):
+    for message in (*failed, *ends, read_log_part(ReadLog(path=b"/missing/caf\xe9", offset=0))):
         assert b"caf?" in pack_fields(message.to_map())
 
 
