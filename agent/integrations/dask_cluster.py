@@ -29,6 +29,7 @@ from ..jobs import (
     submit_batch,
     validate_request,
 )
+from . import dask_tls
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -56,7 +57,7 @@ class _WorkerJob(ProcessInterface):
 
     def __init__(self, scheduler: str, *, batch: BatchJob, **options: Any) -> None:
         super().__init__()  # pyright: ignore[reportUnknownMemberType]
-        extra_arguments = (scheduler, "--spec", json.dumps({"cls": "distributed.Nanny", "opts": options}))
+        extra_arguments = (scheduler, "--spec", json.dumps({"cls": f"{dask_tls.__name__}.Nanny", "opts": options}))
         self._batch = batch.replace(
             spec=batch.spec.replace(arguments=[*batch.spec.arguments, *map(os.fsencode, extra_arguments)])
         )
@@ -148,7 +149,7 @@ class ShoalCluster(SpecCluster):
         if isinstance(security, Security):
             tls = security
         else:
-            tls = Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
+            tls = dask_tls.Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
 
         # Describe the job of one worker, and have the agent validate it now, before any worker is submitted.
         job_options = parse_job_options(
