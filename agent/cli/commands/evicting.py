@@ -14,6 +14,7 @@ from ...errors import DeadlinePassed, NoMatch, Refused, TryAgain, Unreachable
 from ...protocol.service_lookup import ALL_USERS
 from ...protocol.worker_labels import SERVED
 from .. import output
+from ..claim_texts import qualified_job_id
 
 if TYPE_CHECKING:
     from ...client.client import Client
@@ -91,7 +92,7 @@ class Eviction:
 def _describe_work(claim: Answer) -> str:
     if worker := claim.get("worker"):
         return f"a worker of {claim['user']}'s service {worker}"
-    if job := claim.get("job"):
+    if job := qualified_job_id(claim):
         return f"job {job} of {claim['user']}"
     return f"claim {claim['claim_id']} of {claim['user']}" + (f" ({claim['note']})" if claim.get("note") else "")
 

@@ -54,7 +54,8 @@ def test_evicted_jobs_save_and_are_lost_so_that_a_retry_runs_elsewhere(lab, runn
     lab.home.call("uncordon")
     process = drain(lab, "--reason", "kernel update")
     out, _ = process.communicate(timeout=PATIENCE)
-    assert (process.returncode, out.count("evicted job"), out.splitlines()[-1]) == (0, 2, "away has no claims")
+    assert (process.returncode, out.splitlines()[-1]) == (0, "away has no claims")
+    assert [out.count(f"evicted job {job}@home of ") for job in (retried, plain)] == [1, 1]
 
     assert (retried.wait(PATIENCE), plain.wait(PATIENCE)) == (True, False)
     assert [(task["node"], task["attempt"]) for task in retried.tasks()] == [("home", 2)]
