@@ -29,8 +29,9 @@ from .cpu_activity import CpuActivity
 
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
 _FORK_SERVER_MARKER = b"multiprocessing.forkserver "
+_RESOURCE_TRACKER_MARKER = b"multiprocessing.resource_tracker "
 # Substrings of the command lines of the workers, the fork server and the resource tracker of `multiprocessing`.
-_MULTIPROCESSING_MARKERS = (b"multiprocessing.spawn ", _FORK_SERVER_MARKER, b"multiprocessing.resource_tracker ")
+_MULTIPROCESSING_MARKERS = (b"multiprocessing.spawn ", _FORK_SERVER_MARKER, _RESOURCE_TRACKER_MARKER)
 # Substrings of the command lines of the pool workers of joblib and of `torch.compile`.
 _POOL_WORKER_MARKERS = (b"loky.backend.popen_loky_posix", b"/compile_worker/__main__.py")
 # The process names of the Weights & Biases service and PyTorch's shared memory manager. Neither saves work on SIGTERM.
@@ -111,6 +112,17 @@ def find_programs_waiting_for_children(job_processes: ProcessTable) -> set[int]:
         if polled and polled.issubset(processes.open_files(server)):
             waiting.add(program)
     return waiting
+
+
+def only_multiprocessing_services_remain(job_processes: ProcessTable) -> bool:
+    """Returns True if only fork servers and resource trackers are left, which do none of the user's work.
+
+    They exit after their program, but a fork server that has imported a library such as PyTorch takes seconds for that.
+    """
+    others = job_processes.keys() - _find_fork_servers(job_processes)
+    # The command line of an exiting process is empty.
+    lines = filter(None, (processes.read_proc_file(pid, "cmdline") for pid in others))
+    return bool(job_processes) and all(_RESOURCE_TRACKER_MARKER in line for line in lines)
 
 
 def _find_fork_servers(job_processes: ProcessTable) -> set[int]:

@@ -12,6 +12,18 @@ from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING
 
 ODD = ["a b", "", "'", '"', "$(touch pwned)", "`touch pwned`", "-o", "json", "--", "\\", "*", "\n", "ü", "\udcff", "!"]
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], os.getcwd(), dict(os.environ), sys.stdin.read()]))"
+# The fork server imports this module. Its slow exit stands for that of PyTorch.
+SLOW_FORK_SERVER = """
+import atexit, multiprocessing, os, sys, time
+if __name__ == "__main__":
+    multiprocessing.set_start_method("forkserver")
+    child = multiprocessing.Process(target=time.sleep, args=[60 if "leave" in sys.argv else 0])
+    child.start()
+    if "leave" in sys.argv:
+        os._exit(0)
+else:
+    atexit.register(time.sleep, 60)
+"""
 
 
 def test_exec_passes_arguments_working_directory_environment_and_stdin_to_the_command(lab, node):
@@ -106,6 +118,13 @@ def test_signals_reach_the_command_once_even_while_its_stdin_is_backed_up(lab, n
         assert process.stdout.readline() == word
     process.terminate()
     assert (process.stdout.read(), process.wait(45)) == (b"", 7)
+
+
+@pytest.mark.parametrize("leaves_child", [False, True])
+def test_a_fork_server_that_is_slow_to_exit_is_no_leftover_process(lab, tmp_path, leaves_child):
+    (tmp_path / "program.py").write_text(SLOW_FORK_SERVER)
+    code, _, err = lab.run("--on", "home", sys.executable, "program.py", *["leave"] * leaves_child, cwd=tmp_path)
+    assert (code, LEFTOVER_PROCESSES_WARNING.encode() in err) == (0, leaves_child)
 
 
 def test_leftover_child_processes_are_stopped_before_the_claim_is_released(lab):
