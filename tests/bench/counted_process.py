@@ -32,6 +32,8 @@ def calls_by_function(profile):
     profile.disable()
     calls = Counter()
     for row in profile.getstats():
+        if isinstance(row.code, str):  # a function in C
+            continue
         file = "/".join(Path(row.code.co_filename).parts[-2:])
         calls[f"{file}:{row.code.co_qualname}"] += row.callcount
     profile.clear()
