@@ -6,6 +6,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <string.h>
@@ -36,6 +37,12 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     int code = true_clock(clock, now);
     if (switches && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += switches->clock_step;
     return code;
+}
+
+/* A Python that was built for an old libc waits for a lock until a time of the wall clock. The kernel's is not stepped. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *until) {
+    struct timespec true_until = {until->tv_sec - (switches ? switches->clock_step : 0), until->tv_nsec};
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &true_until);
 }
 
 static int is_store(int file) {
