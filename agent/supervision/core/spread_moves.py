@@ -50,6 +50,8 @@ class SpreadMoveController:
         self._free_times = FreeTimes()
         self._tried_by_start: dict[int, ObservedWorker] = {}
         """The displaced workers for which a move has begun, by the number of its start."""
+        self._marked: list[ObservedWorker] = []
+        """The workers with the label `DISPLACED`, as of the last update."""
         self.displaced: ObservedWorker | None = None
         """The worker that is to move next; None if there is none, or while the service is changing."""
 
@@ -73,8 +75,7 @@ class SpreadMoveController:
     def update_from_workers(self, sets: WorkerSets, *, may_stop: bool) -> None:
         """Sets `displaced`. `may_stop` is True if all workers are known to be alive."""
         self.displaced = None
-        listed = sets.replicas + sets.retiring
-        self._tried_by_start = {number: tried for number, tried in self._tried_by_start.items() if tried in listed}
+        self._forget_tries_of_departed(sets)
         if not (self._max_skew and may_stop and self._may_move_workers(sets)):
             return
         counts = distribution_of(sets.current, {}).by_spread_domain
@@ -86,6 +87,16 @@ class SpreadMoveController:
             and observed not in self._tried_by_start.values()
         ]
         self.displaced = max(crowded, key=lambda observed: counts[observed.topology.spread_domain], default=None)
+
+    def _forget_tries_of_departed(self, sets: WorkerSets) -> None:
+        """Forgets one try for each displaced worker that is gone.
+
+        A move ends with the stop of any surplus worker, which need not be the one for which the move began.
+        """
+        marked = [observed for observed in sets.replicas + sets.retiring if DISPLACED in observed.worker.labels]
+        gone_untried = [each for each in self._marked if each not in (*marked, *self._tried_by_start.values())]
+        tries = [(number, tried) for number, tried in self._tried_by_start.items() if tried in marked]
+        self._marked, self._tried_by_start = marked, dict(tries[len(gone_untried) :])
 
     def _may_move_workers(self, sets: WorkerSets) -> bool:
         role = self._role

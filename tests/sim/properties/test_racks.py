@@ -201,6 +201,15 @@ def test_moves_after_drains_end_under_faults_and_stop_only_surplus_workers(seeds
         )
 
 
+def test_all_displaced_workers_move_back_whichever_of_them_stops_first():
+    world = RackWorld(0, "ab", "spread", slots=[6, 6], count=6)
+    world.run(25)
+    world.drain(world.machines[1])
+    assert quiet(world).racks() == "aaaaaa", story(world)
+    world.machines[1].draining = False
+    assert (quiet(world).racks(), len(world.spread_moves)) == ("aaabbb", 3), story(world)
+
+
 def crowded_by(fault, **how):
     """Returns a service whose two workers share rack a, after `fault` has emptied b."""
     world = RackWorld(0, "ab", "spread", slots=[2, 2], count=2, **how)
