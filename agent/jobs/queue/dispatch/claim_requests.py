@@ -151,7 +151,9 @@ class _SharedClaimRequest:
         if not self.waiter.start_forecast:
             return self.waiter.waiting_text
         text = self.waiter.start_forecast if self.asked.job == job else f"behind job {self.asked.job}"
-        # Add the placement rules, because a forecast alone does not explain why the job cannot use free capacity.
+        # A forecast alone does not explain why the job cannot use free capacity.
+        if self.args.get("whole_node"):
+            text += " (needs a whole node)"
         if rules := select_cross_node_rules(self.args.get("options", {})):
             text += f" (with {format_rules_as_flags(rules)})"
         return text

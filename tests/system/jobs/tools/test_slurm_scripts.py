@@ -85,7 +85,8 @@ def test_exclusive_script_waits_for_its_whole_node_and_is_told_the_size(user):
     with user.lab.home.client() as agent:
         with agent.reserve(node="away", memory="1GiB"):
             job = user.run("shoal submit job.sh")[0].strip()
-            user.eventually(lambda: "whole node" in user.tasks(job)[0]["reason"], "the reason for the wait")
+            forecast = "next; the running jobs have no limit (needs a whole node)"
+            user.eventually(lambda: user.tasks(job)[0]["reason"] == forecast, "the reason for the wait")
         user.eventually(lambda: any(user.read("size")), "the start of the job")
         (claim,) = user.lab.claims()
         assert user.read("size") == [f"{claim['cpus']} 1\n"]
