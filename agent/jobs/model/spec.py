@@ -33,6 +33,8 @@ DRAIN_SECONDS = 120.0
 SUPERVISED_TTL_SECONDS = 330
 # Matches `{port}` in a worker's arguments, which shoal replaces with the port. It does not match a shell's `${port}`.
 PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
+# Matches `{}`, which stands for the index or input line of an array's task, and its escape `{{}}`.
+TASK_PLACEHOLDER = rb"\{\{\}\}|\{\}"
 # The environment variable that makes a job run its script in the original's folder, and not in that of the
 # queue. A message field would not work: an older job queue drops unknown fields, but passes variables on.
 IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
@@ -57,6 +59,11 @@ _LOGIN_VARIABLE_PREFIXES = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
 _AMOUNT_ARGUMENTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
+def with_task_value(word: bytes, value: bytes) -> bytes:
+    """Replaces each `{}` with the index or input line of a task, and each `{{}}` with a literal `{}`."""
+    return re.sub(TASK_PLACEHOLDER, lambda found: value if found[0] == b"{}" else b"{}", word)
+
+
 class FileSet(PlainValue):
     """The files of a job with `--send`. Its names are relative to the user's working directory.
 
@@ -64,7 +71,8 @@ class FileSet(PlainValue):
         roots: the paths of that directory, first as the user wrote it, then without links.
         manifest: the digests of the snapshot's manifest.
         send, fetch: the names of `--send` and `--fetch`.
-        unsent: the names that the command or its variables mention, and that stay at home.
+        unsent: the names that the command or its variables mention, and that stay at home. In an array, one may be
+            a path with `{}`.
     """
 
     roots: Sequence[bytes]

@@ -94,13 +94,16 @@ def build_job_spec(options: JobOptions, *, reads_command: bool = True) -> JobSpe
     )
 
 
-def with_sent_files(spec: JobSpec, options: JobOptions, *, is_durable: bool) -> tuple[JobSpec, list[str]]:
+def with_sent_files(
+    spec: JobSpec, options: JobOptions, tasks: Sequence[int | bytes] = (), *, is_durable: bool
+) -> tuple[JobSpec, list[str]]:
     """Returns the job with the snapshot that `--send` asks for, if any, and the warnings about it."""
     if not (options.send or options.fetch):
         return spec, []
     from ..sending.snapshot import with_snapshot  # other jobs do not wait for this import
 
-    return with_snapshot(spec, options.send, options.fetch, is_durable=is_durable)
+    values = [b"%d" % task if isinstance(task, int) else task for task in tasks]
+    return with_snapshot(spec, options.send, options.fetch, values, is_durable=is_durable)
 
 
 def unreplaced_port_placeholder_warnings(spec: JobSpec) -> list[str]:

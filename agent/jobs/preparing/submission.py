@@ -99,7 +99,7 @@ def build_submission(
         *job_container_warnings(spec),
         *distributed_launcher_warnings(spec),
     ]
-    spec, omissions = with_sent_files(batch.spec, options, is_durable=True)
+    spec, omissions = with_sent_files(batch.spec, options, tasks or (), is_durable=True)
     if spec.files is not None and (batch.log or batch.error_log):
         warnings.append("the log is written on the job's node, and is not fetched; shoal logs prints it")
     if spec.files is None and not batch.script:

@@ -10,8 +10,8 @@ from ..model.spec import FileSet, Variables
 
 # The variables whose paths would lead a job back to the node's own copy of the folder.
 _PATH_VARIABLES = (b"PATH", b"PYTHONPATH", b"SLURM_SUBMIT_DIR")
-# Matches an argument that is an absolute path, alone or as in `--config=/a` and `data=/a`.
-_PATH_ARGUMENT = re.compile(rb"([\w.+-]+=)?(/.*)", re.DOTALL)
+# Matches what precedes a path in an argument such as `--config=/a` or `data=/a`.
+_KEY_OF_ARGUMENT = re.compile(rb"\A[\w.+-]+=")
 # The names that are sent or fetched only if the user names them: git's own folder, and the usual places of secrets.
 _PRIVATE_NAME = re.compile(
     rb"\.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)|.*\.env|id_(rsa|ecdsa|ed25519)", re.DOTALL
@@ -39,10 +39,15 @@ def name_of(path: bytes, *roots: bytes) -> bytes | None:
     return next((name for name in names if name.partition(b"/")[0] != b".."), None)
 
 
+def path_in(argument: bytes) -> bytes:
+    """Returns the end of an argument that may be a path."""
+    return _KEY_OF_ARGUMENT.sub(b"", argument)
+
+
 def absolute_paths_in(arguments: Sequence[bytes], variables: Variables) -> Iterator[bytes]:
     """Yields the paths that `relocate` may change."""
-    yield from (found[2] for found in map(_PATH_ARGUMENT.fullmatch, arguments) if found)
-    yield from (path for name in _PATH_VARIABLES for path in variables.get(name, b"").split(b":") if path[:1] == b"/")
+    listed = (path for name in _PATH_VARIABLES for path in variables.get(name, b"").split(b":"))
+    yield from (path for path in (*map(path_in, arguments), *listed) if path[:1] == b"/")
 
 
 def relocate(
@@ -59,7 +64,8 @@ def relocate(
         return folder + path.removeprefix(root)
 
     def moved_argument(word: bytes) -> bytes:
-        return (found[1] or b"") + moved(found[2]) if (found := _PATH_ARGUMENT.fullmatch(word)) else word
+        path = path_in(word)
+        return word.removesuffix(path) + moved(path)
 
     lists = {name: b":".join(map(moved, variables[name].split(b":"))) for name in _PATH_VARIABLES if name in variables}
     return [*map(moved_argument, arguments)], {**variables, **lists}

@@ -21,8 +21,9 @@ from ..system import state_dirs
 from .block_store import BlockStore, Manifest
 from .blocks import FileEntry, read_blocks, split_into_blocks
 from .choosing import Selection
-from .paths import absolute_paths_in, is_within, name_of
+from .paths import is_within, name_of
 from .results import passes_no_link
+from .unsent import find_unsent
 
 _MAX_NAMES_IN_NOTE = 10
 # Hashing and writing release the GIL, so a few threads keep up with the reading.
@@ -30,11 +31,11 @@ _THREADS = 4
 
 
 def with_snapshot(
-    spec: JobSpec, send: Sequence[str], fetch: Sequence[str], *, is_durable: bool
+    spec: JobSpec, send: Sequence[str], fetch: Sequence[str], task_values: Sequence[bytes] = (), *, is_durable: bool
 ) -> tuple[JobSpec, list[str]]:
     """Returns the job with a snapshot of its files, and a warning if some were left out. Raises ShoalError.
 
-    With `is_durable`, the snapshot survives a power cut.
+    `task_values` are what `{}` stands for in an array. With `is_durable`, the snapshot survives a power cut.
     """
     if not send:
         raise UsageError("--fetch needs --send", hint="add --send .")
@@ -60,14 +61,8 @@ def with_snapshot(
         manifest = _store_snapshot(root, files, empty, is_durable=is_durable)
 
     spec = _with_paths_of_venv(spec, roots, selection)
-    mentioned = {name_of(path, *roots) for path in absolute_paths_in(spec.arguments, spec.variables)}
-    unsent = [
-        name
-        for name in filter(None, mentioned)
-        if not selection.has(name) and not is_within(name, wanted)
-        if is_within(name, selection.left_out) or os.path.lexists(os.path.join(root, name))
-    ]
-    file_set = FileSet(roots=roots, manifest=manifest, send=named, fetch=wanted, unsent=unsent)
+    file_set = FileSet(roots=roots, manifest=manifest, send=named, fetch=wanted)
+    file_set = file_set.replace(unsent=find_unsent(spec, file_set, selection, task_values))
     # A snapshot is never edited. But an absolute path of a script that was not sent leads to the node's own copy.
     terms = spec.terms.replace(script=b"", script_sum=None)
     if os.path.isabs(script := find_started_script(spec.arguments, root)) and not selection.has(

@@ -112,9 +112,9 @@ def read(folder):
     return {str(path.relative_to(folder)): path.read_bytes().decode("latin-1") for path in files}
 
 
-def snapshot(project, send=".", fetch="", command=("true",), **more):
+def snapshot(project, send=".", fetch="", command=("true",), tasks=(), **more):
     fields = {"arguments": [*map(os.fsencode, command)], "directory": bytes(project), "variables": {}, "request": {}}
-    return with_snapshot(JobSpec(**fields | more), send.split(), fetch.split(), is_durable=False)
+    return with_snapshot(JobSpec(**fields | more), send.split(), fetch.split(), tasks, is_durable=False)
 
 
 def sent(project, *arguments, **named):
@@ -474,9 +474,35 @@ def test_an_array_treats_absolute_paths_as_a_single_job_does(project):
     write(copy.folder, {"a.csv.out": "1"})
     assert copy.fetch().saved == {b"a.csv.out": b"a.csv.out"}
 
-    spec = snapshot(project, command=["cat", project / "data/{}.txt"])[0]
+    spec = snapshot(project, command=["cat", project / "data/{}.txt"], tasks=[b"0"])[0]
     task, _ = BatchJob(spec=spec, is_array=True).task_spec_and_variables(1, 0, None, 1)
     assert Copy(task).launch.arguments == [b"cat", bytes(project / "data/0.txt")]
+
+
+@pytest.mark.parametrize(
+    ("word", "line", "is_moved"),
+    [
+        ("{}", "ROOT/data/0.txt", False),
+        ("--input={}", "ROOT/sounds/0.wav", False),
+        ("ROOT/sounds/{}.wav", "0", False),
+        ("ROOT/{}", "data/0.txt", False),
+        ("{}", "ROOT/a.csv", True),
+        ("{}.out", "ROOT/data/0.txt", True),
+    ],
+)
+def test_a_tasks_path_leads_into_the_copy_only_if_its_file_travels(project, word, line, is_moved):
+    write(project, {".gitignore": "data\n*.wav", "data/0.txt": "", "sounds/0.wav": "", "a.csv": ""})
+    word, line = (os.fsencode(text.replace("ROOT", str(project))) for text in (word, line))
+    spec = snapshot(project, fetch="{}.out", command=["cat", word], tasks=[line])[0]
+    copy = Copy(BatchJob(spec=spec, is_array=True).task_spec_and_variables(1, 0, line, 1)[0])
+    folder = copy.folder if is_moved else project
+    assert copy.launch.arguments[1] == word.replace(b"{}", line).replace(bytes(project), bytes(folder))
+
+
+def test_an_array_over_sent_and_unsent_files_is_refused(project):
+    write(project, {".gitignore": "*.wav", "0.wav": "", "0.txt": ""})
+    with pytest.raises(UsageError, match=r"0\.txt, which travels, and for .*0\.wav, which does not"):
+        snapshot(project, command=["cat", "{}"], tasks=[bytes(project / "0.wav"), bytes(project / "0.txt")])
 
 
 @pytest.mark.parametrize("fetch", ["sub/file/", "sub/file/result", "sub/file/deep/{}.out"])
