@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 import urllib.request
 from pathlib import Path
 
@@ -128,6 +129,7 @@ def test_demo_interrupted_by_a_signal_leaves_no_process_or_file(demo, directory,
     said(process, moment)
     if moment == "loses power":
         eventually(lambda: any(directory.glob("*/*.off")), "the silent agent")
+        time.sleep(1)  # until the keeper of its worker waits for it
     os.killpg(process.pid, number)
     os.killpg(process.pid, number)  # people press Ctrl-C twice
     _, err = process.communicate(timeout=30)
