@@ -688,10 +688,6 @@ class ClaimManager:
             self._fences_reported_lost.append(fence)
             self.on_claim_lost(claim_id)
 
-    def seconds_left(self, claim: Claim) -> float:
-        """Returns the seconds until the claim ends, unless it is renewed."""
-        return max(0.0, claim.ends_at - self.now())
-
     def now(self) -> float:
         """Returns the current Unix time, from the clock that is used for claims and the wait queue."""
         return self._clock.unix()

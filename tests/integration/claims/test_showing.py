@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from shoal.agent.api.calls import usage
 
 
 async def eventually(ask, holds):
@@ -64,3 +65,18 @@ async def test_idle_time_of_a_claim_is_the_minimum_over_its_gpus(open_lab, monke
     async with open_lab(box=2) as lab:
         monkeypatch.setattr(lab.books("box").idleness, "claimed_idle_seconds", lambda gpu, *_: each[gpu.index])
         assert (await lab.call("box", "claim", claim_id="a", gpus=2))["idle_s"] == idle
+
+
+async def test_claim_is_listed_until_it_has_ended_even_if_its_lease_runs_out_during_the_call(open_lab, monkeypatch):
+    """A job that outlives its keeper holds its claim by extensions of half a second, so its lease often runs out."""
+    async with open_lab(box=1) as lab:
+        await lab.call("box", "claim", claim_id="a", gpus=1, ttl_s=600)
+        books, launch_fields = lab.books("box"), usage.ssh_launch_fields
+
+        def let_the_lease_run_out(agent):
+            books.ledger.set_lease_expiry(books.ledger.get("a"), books.now() - 1)
+            return launch_fields(agent)
+
+        monkeypatch.setattr(usage, "ssh_launch_fields", let_the_lease_run_out)
+        rows = (await lab.call("box", "claims"))["claims"]
+        assert [(row["claim_id"], row["expires_s"]) for row in rows] == [("a", 0)]

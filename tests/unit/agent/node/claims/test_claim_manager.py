@@ -65,7 +65,7 @@ async def test_claim_survives_an_agent_restart_but_not_a_reboot(machine, claims,
     times.now = 10.0
     again = SingleClaims(state, times.clock(), machine)
     assert list(again.ledger) == [claim]
-    assert again.seconds_left(claim) == 50.0
+    assert claim.ends_at - again.now() == 50.0
     after = SingleClaims(state, times.clock("boot 2"), machine)
     assert list(after.ledger) == []
     assert (await after.one(asked("b"))).fence > claim.fence
@@ -78,7 +78,7 @@ async def test_claim_keeps_its_remaining_time_after_a_wall_clock_jump(machine, c
     times.now = 10.0
     wall = 1e9 + 10.0 + years * 365 * 86400.0
     again = SingleClaims(state, Clock(lambda: wall, lambda: times.now, boot=lambda: "boot 1"), machine)
-    assert [again.seconds_left(claim) for claim in again.ledger] == [50.0]
+    assert [claim.ends_at - again.now() for claim in again.ledger] == [50.0]
     with pytest.raises(ClaimDenied):
         await again.one(asked("b", any_gpus=1))
 
@@ -234,7 +234,7 @@ async def test_restored_claim_never_has_more_time_left_than_its_ttl(machine, cla
     await claims.one(asked(ttl=60.0))
     times.now = 0.0
     again = SingleClaims(state, times.clock(), machine)
-    assert [again.seconds_left(claim) for claim in again.ledger] == [60.0]
+    assert [claim.ends_at - again.now() for claim in again.ledger] == [60.0]
 
 
 async def test_expiry_noticed_during_a_grant_or_renewal_is_logged(claims, times):
@@ -313,7 +313,7 @@ async def test_a_renewal_that_waits_for_the_disk_does_not_undo_a_cancellation(cl
         await begin(others, claims.cancel, claims.ledger.get("a"))
         killed.cancel_scope.cancel()
     claim = claims.ledger.get("a")
-    assert (claim.is_cancelled, claims.seconds_left(claim), claim.ttl) == (True, 30.0, 100.0 if is_answered else 60.0)
+    assert (claim.is_cancelled, claim.ends_at - claims.now(), claim.ttl) == (True, 30.0, 100.0 if is_answered else 60.0)
 
 
 @pytest.mark.parametrize("stored", [*itertools.product([False, True], repeat=3)], ids=str)

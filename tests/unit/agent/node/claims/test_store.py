@@ -170,7 +170,7 @@ async def test_a_full_disk_allows_renewals_only_up_to_the_stored_ttl(start, stat
         with pytest.raises(StateUnusable):
             await grant(claims, "b")
     claims.close()
-    assert [again.seconds_left(claim) for again in (claims, start()) for claim in again.ledger] == [50.0, 50.0]
+    assert [claim.ends_at - again.now() for again in (claims, start()) for claim in again.ledger] == [50.0, 50.0]
 
 
 async def test_a_longer_ttl_that_was_stored_can_be_renewed_on_a_full_disk(start, state, monkeypatch):
@@ -298,7 +298,7 @@ async def test_renewals_blocked_by_a_snapshot_write_resume_together(start):
             turns += 1
             await trio.lowlevel.checkpoint()
     assert turns <= 3
-    assert {claims.seconds_left(claim) for claim in start().ledger} == {500.0}
+    assert {claim.ends_at - claims.now() for claim in start().ledger} == {500.0}
 
 
 async def test_change_whose_write_was_cancelled_is_stored_by_the_next_write(start, monkeypatch):
