@@ -54,9 +54,7 @@ def test_two_ranks_under_torchrun_and_tee_resume_at_the_step_where_the_time_limi
 
     ranks = [[line.split() for line in (site.home() / f"steps-{rank}").read_text().splitlines()] for rank in (0, 1)]
     for rows in ranks:
-        # The limit can also stop an attempt that has finished. Trainer then adds one step with each retry.
-        assert len({attempt for _, attempt, _, _ in rows[29:]}) == len(rows[29:]), logs
-        steps, attempts, _, sizes = zip(*rows[:30], strict=True)
+        steps, attempts, _, sizes = zip(*rows, strict=True)
         assert ([int(step) for step in steps], set(sizes)) == (list(range(1, 31)), {"2"}), logs
         assert attempts[0] != attempts[-1]
         # The ranks share a log, so both messages can be on one line.
