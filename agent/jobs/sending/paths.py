@@ -40,7 +40,7 @@ def name_of(path: bytes, *roots: bytes) -> bytes | None:
 
 
 def path_in(argument: bytes) -> bytes:
-    """Returns the end of an argument that may be a path."""
+    """Returns an argument without a leading `--option=` or `key=`. The rest may be a path."""
     return _KEY_OF_ARGUMENT.sub(b"", argument)
 
 

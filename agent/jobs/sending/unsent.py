@@ -17,7 +17,10 @@ def find_unsent(spec: JobSpec, files: FileSet, selection: Selection, task_values
     roots, left_out = files.roots, set(selection.left_out)
 
     def stays_home(path: bytes, fetch: Sequence[bytes]) -> bool | None:
-        """Returns None for a path that `--send` and `--fetch` do not cover, or that names nothing yet."""
+        """Returns True if the path's file is left out, and False if it is sent or fetched.
+
+        Returns None for a path that `--send` and `--fetch` do not cover, or that names nothing yet.
+        """
         if (name := name_of(path, *roots)) is None or not is_within(name, (*files.send, *fetch)):
             return None
         if selection.has(name) or is_within(name, fetch):
