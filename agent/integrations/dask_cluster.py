@@ -57,7 +57,7 @@ class _WorkerJob(ProcessInterface):
 
     def __init__(self, scheduler: str, *, batch: BatchJob, **options: Any) -> None:
         super().__init__()  # pyright: ignore[reportUnknownMemberType]
-        extra_arguments = (scheduler, "--spec", json.dumps({"cls": f"{dask_tls.__name__}.Nanny", "opts": options}))
+        extra_arguments = (scheduler, "--spec", json.dumps({"cls": "distributed.Nanny", "opts": options}))
         self._batch = batch.replace(
             spec=batch.spec.replace(arguments=[*batch.spec.arguments, *map(os.fsencode, extra_arguments)])
         )
@@ -170,9 +170,12 @@ class ShoalCluster(SpecCluster):
         # The scheduler listens on this node's cluster address, unless the user has chosen a network interface.
         scheduler_defaults: dict[str, Any] = {} if "interface" in (scheduler_options or {}) else {"host": own_host}
         scheduler_defaults |= {"port": 0, "security": tls, "dashboard": True, "dashboard_address": "127.0.0.1:8787"}
+        scheduler_options = scheduler_defaults | dict(scheduler_options or {})
+        if tls.require_encryption:  # pyright: ignore[reportUnknownMemberType]
+            scheduler_options["plugins"] = [*scheduler_options.get("plugins", ()), dask_tls.SchedulerPlugin()]
         super().__init__(  # pyright: ignore[reportUnknownMemberType]
             workers=dict.fromkeys(range(n_workers), worker_spec),
-            scheduler={"cls": Scheduler, "options": scheduler_defaults | dict(scheduler_options or {})},
+            scheduler={"cls": Scheduler, "options": scheduler_options},
             worker=worker_spec,
             security=tls,
             name=name,

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Any
 
+import cloudpickle  # pyright: ignore[reportMissingTypeStubs]
 import distributed
 
 
@@ -56,8 +58,15 @@ class Security(distributed.Security):
         return _with_error_clearing(super().get_listen_args(role))  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
 
 
-class Nanny(distributed.Nanny):
-    """Dask's `Nanny`, which uses `Security`, and passes it on to its worker. `security` holds its keywords."""
+class _WorkerPlugin(distributed.WorkerPlugin):
+    def setup(self, worker: distributed.Worker) -> None:  # noqa: ARG002
+        ssl.SSLContext.sslsocket_class = _ErrorClearingSocket
 
-    def __init__(self, *arguments: Any, security: dict[str, Any] | None = None, **options: Any) -> None:
-        super().__init__(*arguments, security=Security(**security or {}), **options)  # pyright: ignore[reportUnknownMemberType]
+
+class SchedulerPlugin(distributed.SchedulerPlugin):
+    """Makes the new sockets of each worker that joins leave no error behind."""
+
+    async def start(self, scheduler: distributed.Scheduler) -> None:
+        # The code travels with the plugin, because a worker's environment needs only Dask, and may lack shoal.
+        cloudpickle.register_pickle_by_value(sys.modules[__name__])  # pyright: ignore[reportUnknownMemberType]
+        await scheduler.register_worker_plugin(None, cloudpickle.dumps(_WorkerPlugin()), __name__, idempotent=True)  # pyright: ignore[reportUnknownMemberType]

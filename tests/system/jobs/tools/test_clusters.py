@@ -68,6 +68,10 @@ with ShoalCluster(1, gpus=1, cpus=2, memory="1GiB", node="away", ttl="5m") as cl
     told = [sorted(client.run(place).values()), [[each["nthreads"], each["memory_limit"]] for each in workers.values()]]
     told += [[address[:4] for address in workers], repr(client.submit(divmod, 1, 0).exception())]
     assert set(client.run(lambda dask_worker: dask_worker.http_server.address).values()) == {"127.0.0.1"}
+    def socket_class_and_need_of_shoal():
+        import ssl, sys
+        return ssl.SSLContext.sslsocket_class.__name__, "shoal" in sys.modules
+    assert set(client.run(socket_class_and_need_of_shoal).values()) == {("_ErrorClearingSocket", False)}
     cluster.adapt(maximum=1, interval="100ms")
     until(lambda: claims() == 0)
     told.append(client.submit(place).result()[0])
