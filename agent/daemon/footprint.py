@@ -1,8 +1,8 @@
-"""Reduces the agent process's memory use, by deferring imports and by freeing memory after startup.
+"""Keeps the agent process small, by deferring imports and by freeing memory after startup, and keeps it in RAM.
 
 `shoal run` calls `defer_imports` before it imports large modules, and `release_startup_memory` once the agent is ready.
-An agent that is embedded in another program calls neither function, because the modules and the garbage collector
-belong to that program.
+An agent that is embedded in another program calls none of these functions, because the modules and the garbage
+collector belong to that program.
 """
 
 import ctypes
@@ -29,6 +29,8 @@ BLOCKED_MODULES = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pic
 
 # The parameter of mallopt(3) that limits the number of heaps.
 _M_ARENA_MAX = -8
+# Linux's flags of mlockall(2): lock what is mapped now, but load no page that is not used.
+_MCL_CURRENT, _MCL_ONFAULT = 1, 4
 
 
 class _LazyModule(types.ModuleType):
@@ -94,3 +96,12 @@ def release_startup_memory() -> None:
     # and would copy memory pages that are shared with forked processes.
     gc.freeze()
     _call_libc_if_available("malloc_trim", 0)
+
+
+def lock_used_pages_in_ram() -> None:
+    """Keeps Linux from evicting the agent's pages. Does nothing unless RLIMIT_MEMLOCK covers the whole process.
+
+    Before Linux kills a program for want of memory, it can spend minutes evicting and reloading the code of all others.
+    A stalled agent would be restarted by systemd's watchdog, and the leases of innocent jobs would run out.
+    """
+    _call_libc_if_available("mlockall", _MCL_CURRENT | _MCL_ONFAULT)

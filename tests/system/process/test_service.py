@@ -86,6 +86,18 @@ def test_agent_sends_ready_watchdog_and_stopping_notifications_to_systemd(agents
         rest.append(manager.recv(4096))
 
 
+@pytest.mark.root
+@pytest.mark.parametrize("is_service", [True, False])
+def test_only_a_service_locks_itself_in_ram(agents, manager, is_service):
+    """Root may lock any amount. The unit's user needs the limit, which a container may be unable to raise."""
+    assert "\nLimitMEMLOCK=infinity\n" in UNIT.read_text()
+    agent = agents("one").start(**{"NOTIFY_SOCKET": manager.getsockname()} if is_service else {}).ready()
+    if is_service:
+        assert manager.recv(4096).startswith(b"READY=1")
+    locked_kb = Path(f"/proc/{agent.process.pid}/status").read_text().partition("VmLck:")[2].split()[0]
+    assert (int(locked_kb) > 0) == is_service
+
+
 def test_agent_creates_its_socket_in_the_systemd_runtime_directory(directory, agents, shoal):
     agent = agents("one", api={"socket": ""})
     agent.socket = directory / "run" / "api.sock"
