@@ -101,7 +101,7 @@ def release_startup_memory() -> None:
 def lock_used_pages_in_ram() -> None:
     """Keeps Linux from evicting the agent's pages. Does nothing unless RLIMIT_MEMLOCK covers the whole process.
 
-    Before Linux kills a program for want of memory, it can spend minutes evicting and reloading the code of all others.
+    Before Linux kills a program for want of memory, it can spend a minute evicting and reloading all others' code.
     A stalled agent would be restarted by systemd's watchdog, and the leases of innocent jobs would run out.
     """
     _call_libc_if_available("mlockall", _MCL_CURRENT | _MCL_ONFAULT)
