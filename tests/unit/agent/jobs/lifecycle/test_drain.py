@@ -75,3 +75,16 @@ def test_a_half_open_connection_is_in_flight(monkeypatch, has_sock_diag):
             assert [
                 has_request_in_flight(each, 90) for each in sockets.connections_to_port(listener.getsockname()[1])
             ] == [True]
+
+
+@on_linux
+def test_a_socket_that_proc_lists_twice_counts_once(ends, monkeypatch):
+    read = sockets.processes.read_proc_file
+
+    def with_rows_repeated(*path):
+        header, _, rows = read(*path).partition(b"\n")
+        return header + b"\n" + rows * 2
+
+    monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
+    monkeypatch.setattr(sockets.processes, "read_proc_file", with_rows_repeated)
+    assert (len(sockets.connections_to_port(ends[0])), sockets.listening_hosts(ends[0])) == (1, ["127.0.0.1"])
