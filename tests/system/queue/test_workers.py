@@ -116,12 +116,17 @@ def test_standby_supervisor_takes_over_when_the_active_supervisor_loses_power(ow
                 site.await_cluster()
             site.wait_until(lambda: "sees the cluster again" in log.read_text(), "the supervisor's return", 120)
             if kind == "thespian":  # its own supervision ends the children of a system that shuts down
+                # Unlike in a real power cut, beta's supervisor sees its worker end. It must find no node for another.
+                for machine in (site.alpha, site.gamma):
+                    machine.call("cordon")
                 head = site.alpha.host.v4
                 folder = Path(serving.__file__).parent
                 site.beta.run(
                     f"PYTHONPATH={folder} python -c 'import serving; serving.thespian_system(\"{head}\").shutdown()'"
                 )
             site.beta.switch_off()
+            for machine in (site.alpha, site.gamma):
+                machine.call("uncordon")
             site.wait_until(lambda: nodes(site) == ["alpha", "gamma"], "the replacement", 120)
             assert [claim["claim_id"] for claim in site.gamma.call("claims")["claims"]] == [kept["claim_id"]]
             if kind == "http":
