@@ -1,4 +1,4 @@
-"""`shoal drain --evict` beside agents and keepers of 0.18.0, which know nothing of evictions."""
+"""A keeper of 0.18.0 can outlive several upgrades of its node. It does not ask why its claim was cancelled."""
 
 import json
 import shlex
@@ -28,15 +28,6 @@ def shoal(agent, directory, *words):
         timeout=PATIENCE,
         check=False,
     )
-
-
-def test_node_of_that_release_is_refused_before_it_is_drained(agents, directory):
-    new, old = scene.start(agents, directory, new=(TODAY, scene.PLAIN), old=(BEFORE_EVICTIONS, scene.PLAIN))
-    for agent, node in ((new, "old"), (old, "old"), (old, "new")):
-        done = shoal(agent, directory, "drain", node, "--evict")
-        assert (done.returncode, "has the older release 0.18.0" in done.stderr) == (5, True)
-    assert {node["schedulable"] for node in new.call("members")["nodes"]} == {"yes"}
-    assert shoal(new, directory, "drain", "old").returncode == 0
 
 
 def test_queue_records_the_eviction_of_a_job_whose_keeper_has_that_release(agents, directory):

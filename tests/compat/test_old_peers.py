@@ -11,7 +11,7 @@ from shoal.agent.errors import Refused
 
 from tests.system.conftest import PATIENCE, environment, wait_until
 
-REASON = "its agent has release 0.17.0; upgrade it to 0.18.0 or later"
+REASON = "its agent has release 0.18.0; upgrade it to 0.19.0 or later"
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_call_from_an_old_agent_is_refused_with_the_reason(pair):
 
 def test_client_refuses_an_old_agent_and_names_both_releases(pair):
     _, old = pair
-    with Client(old.socket) as shoal, pytest.raises(Refused, match=r"release 0\.17\.0.* needs 0\.18\.0"):
+    with Client(old.socket) as shoal, pytest.raises(Refused, match=r"release 0\.18\.0.* needs 0\.19\.0"):
         shoal.members()
 
 

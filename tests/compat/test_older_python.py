@@ -8,11 +8,10 @@ from pathlib import Path
 import msgpack
 import pytest
 import scene
-from releases import TODAY, unpacked
+from releases import LAST_FOR_OLDER_PYTHONS, TODAY, unpacked
 
 from tests.system.conftest import PATIENCE, environment
 
-LAST_FOR_OLDER_PYTHONS = "4693280f7"
 SUBMITTING = """
 import sys
 from shoal.agent import submit

@@ -95,7 +95,7 @@ def test_state_directory_of_each_release_is_loaded_without_loss(agents, director
     first = 2
     if release != "1004c0c":
         usual = 19 if scene.has_dead_peers(release) else 18
-        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16, "4693280f7": 21}.get(release, usual)
+        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16, "4693280f7": 21, "2e8e97e93": 21}.get(release, usual)
         share = agent.call("claims")["claims"][-1]
         assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
         assert agent.call("release", {"claim_id": "share"})["released"]

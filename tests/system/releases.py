@@ -39,12 +39,14 @@ _VERSIONS = {
     "183dfda5": (0, 16),
     "daa163aa7": (0, 17),
     "4693280f7": (0, 18),
+    "2e8e97e93": (0, 19),
 }
 RELEASES = tuple(_VERSIONS)
 # Only this release must work beside the current code. The others matter for the data that they stored.
 LAST = RELEASES[-1]
 # The newest release whose agents are refused.
-TOO_OLD = "daa163aa7"
+TOO_OLD = "4693280f7"
+LAST_FOR_OLDER_PYTHONS = "4693280f7"
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 

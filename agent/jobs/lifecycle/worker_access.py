@@ -6,8 +6,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...errors import ShoalError, UnknownCall
-from ..model.spec import host_of_address
+from ...errors import ShoalError
 from .health_check import (
     address_family,
     find_address_if_bound_to_loopback_only,
@@ -93,11 +92,7 @@ class WorkerAccess:
 
     def _fetch_addresses(self) -> AdmittedAddresses:
         # Dead and departed nodes count too, because their proxies keep running while their agents restart.
-        try:
-            answer = self._agent.call("addresses")
-        except UnknownCall:  # An agent of 0.18.0 knows only the gossip addresses.
-            members = self._agent.call("members", {"labels": False})["nodes"]
-            return AdmittedAddresses([host_of_address(row["addr"]) for row in members])
+        answer = self._agent.call("addresses")
         return AdmittedAddresses(answer["hosts"], answer["networks"])
 
     def _report_stranger(self, host: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 from ....capabilities.support.phrases import format_duration
 from ...protocol.environment import build_claim_variables, strip_claim_variables
-from ...protocol.worker_labels import IDLE, REVISION
+from ...protocol.worker_labels import IDLE
 from .plain import PlainValue
 
 Variables = Mapping[bytes, bytes]
@@ -150,15 +150,6 @@ class JobTerms(PlainValue):
         wanted = DRAIN_SECONDS if self.drain_time_s is None else self.drain_time_s
         return max(wanted, WITHDRAW_SECONDS) if self.publish else 0.0
 
-    @property
-    def has_own_labels(self) -> bool:
-        """True if the worker has labels that its node must publish.
-
-        Those that shoal adds itself matter only after an update of the service, which raises its revision above 0.
-        """
-        labels = self.labels or {}
-        return bool(labels.get(REVISION)) or any(not key.startswith("shoal.") for key in labels)
-
     def time_limit_message(self, extended_s: float | None = None) -> str:
         return f"the job reached its time limit of {format_duration(extended_s or self.time_s or 0)}"
 
@@ -183,17 +174,7 @@ class JobSpec(PlainValue):
         """
         from .options import features_required_by  # a job's keeper starts without the table
 
-        names = [name for name in ("whole_cores", "whole_node") if self.request.get(name)]
-        if self.is_distributed:
-            names.append("distributed")
-        if self.files is not None:
-            names.append("send")
-        if self.terms.warning_signal:
-            names.append("signal")
-        names += features_required_by(self.terms, "term")
-        if self.terms.has_own_labels and "serving" not in names:
-            names.append("serving")
-        return names
+        return features_required_by(self.terms, "term")
 
     def build_launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> CopyLaunch:
         """Returns what is needed to start the job's copy with this rank, which runs under `claims[rank]`.

@@ -5,8 +5,7 @@ import contextlib
 import pytest
 import trio
 from shoal.agent import aio
-from shoal.agent.errors import BadArgument, Refused, TryAgain
-from shoal.agent.queries.arguments import check_arguments
+from shoal.agent.errors import Refused, TryAgain
 
 
 async def test_a_restarted_agent_finds_claims_by_id_prefix_and_group(open_lab):
@@ -147,20 +146,4 @@ async def test_reserve_block_outlasts_one_keep_block_and_its_end_ends_another(op
             await lab.until(lambda: count_users() == (1, 1))
             assert await desk.renew("job")
         await second.lost.wait()
-        assert lab.held() == {}
-
-
-async def test_reserve_block_resumes_at_an_agent_that_does_not_know_the_argument_for_it(open_lab, monkeypatch):
-    def refuse_resumes(declared, arguments):
-        if "resumes" in (arguments or ()):
-            raise BadArgument("unknown argument", path="resumes")
-        return check_arguments(declared, arguments)
-
-    monkeypatch.setattr("shoal.agent.api.registry.check_arguments", refuse_resumes)
-    async with open_lab(desk=1) as lab, aio.Client(lab["desk"].socket_path) as desk:
-        async with desk.reserve(gpus=1) as claim:
-            await lab.stop("desk")
-            releases = (await lab.start("desk"))._agent.api.coordinator.node_client.releases
-            await lab.until(lambda: releases._borrowers or claim.lost.is_set())
-            assert not claim.lost.is_set()
         assert lab.held() == {}

@@ -7,9 +7,12 @@ short a key shows. When a rule reads another field of a node or a request, vary 
 import getpass
 import os
 import random
+from unittest import mock
 
 import attrs
+import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
+from shoal.capabilities.record.release_features import FEATURES
 from shoal.capabilities.values.errors import UnclearRequirement
 from shoal.placement import (
     AntiAffinity,
@@ -46,6 +49,12 @@ from shoal.placement.search.screening import NodeScreen, mask_taking_work
 
 NOW = 1000.0
 IDS = [f"{number:032x}" for number in range(160)]  # enough nodes for the index to form groups
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _feature_that_some_nodes_lack():
+    with mock.patch.dict(FEATURES, distributed=("0.3.0", "--distributed")):
+        yield
 
 
 def gpus(vendor="nvidia", **fields):

@@ -89,7 +89,7 @@ def test_the_service_runs_on_a_python_from_conda_forge_and_jobs_on_that_of_the_s
 def test_documented_commands_move_a_pip_installation_from_an_old_python(made, debian_tree, clone, tmp_path):
     as_root, _ = pages.left_to("tests/system/debian/test_unit.py", "docs/start/install.md")
     (moving,) = pages.left_to(__file__, "docs/upgrading.md")
-    earlier = releases.clone(releases.LAST, tmp_path / "earlier")
+    earlier = releases.clone(releases.LAST_FOR_OLDER_PYTHONS, tmp_path / "earlier")
     binds = f"--bind-ro={made}:/made", f"--bind={tmp_path}:/given"
     no_index = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels"
     with booted(debian_tree, tmp_path / "log", "--private-network", *binds) as debian:

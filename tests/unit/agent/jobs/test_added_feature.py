@@ -7,6 +7,8 @@ import sys
 PROGRAM = """
 from shoal.capabilities.record.release_features import FEATURES
 FEATURES["lost_after"] = ("99.1.0", "--lost-after")
+from shoal.agent.jobs.model.options import OPTIONS
+OPTIONS["lost_after"].feature = "lost_after"
 
 from shoal.agent.jobs import submitting
 from shoal.agent.jobs.model.plain import message_from_map

@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 from shoal.agent.errors import Refused
+from shoal.agent.jobs.model.options import OPTIONS
 from shoal.agent.jobs.model.spec import JobTerms
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.database import open_database
@@ -25,10 +26,11 @@ def store(tmp_path, database):
     return JobStore(str(tmp_path), database)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.18.0", "0.19.0"])
 def test_job_that_requires_an_older_release_can_still_be_modified_and_retried(database, store, spec, release):
     store.add_job(BatchJob(spec=spec), [0], "token", 0.0)
-    database.execute("INSERT INTO needs VALUES (1, ?, NULL, ?)", (1 if release == "0.4.0" else "queue 0.5.0", release))
+    needed = 1 if release == "0.4.0" else f"queue {release}"
+    database.execute("INSERT INTO needs VALUES (1, ?, NULL, ?)", (needed, release))
     store.set_time_limit(1, 60.0)
     store.cancel_tasks([FIRST], [], [], 1.0)
     assert store.retry_tasks(FIRST) == {1: 1}
@@ -53,6 +55,7 @@ def test_job_that_requires_a_later_release_can_be_cancelled_but_not_started_or_c
 
 def test_job_with_a_feature_that_the_oldest_peer_lacks_is_marked(database, store, spec, monkeypatch):
     monkeypatch.setitem(FEATURES, "serving", ("99.0.0", "--port"))
+    monkeypatch.setattr(OPTIONS["port"], "feature", "serving")
     for token, terms in enumerate((JobTerms(publish="chat", port=80), JobTerms(publish="chat"))):
         store.add_job(BatchJob(spec=spec.replace(terms=terms)), [0], str(token), 0.0)
     assert [tuple(row) for row in database.execute("SELECT job, must_succeed FROM needs")] == [(1, "99.0.0")]

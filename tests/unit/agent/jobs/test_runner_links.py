@@ -8,6 +8,7 @@ from shoal.agent.jobs.queue import runner_links
 from shoal.agent.jobs.queue.client_messages import OpenLinks
 from shoal.agent.jobs.queue.request_handler import PendingRequest, QueueRequestHandler
 from shoal.agent.jobs.system.ssh import SshEnvironment
+from shoal.capabilities.record.release_features import FEATURES
 
 DENIED = "Permission denied (publickey)."
 
@@ -136,7 +137,8 @@ def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
 
 
 @pytest.mark.parametrize("outcome", [runner_links.LinkEnded(reason=DENIED), runner_links.RunnerOpened(release="0.4.0")])
-def test_old_job_runner_keeps_getting_compatible_jobs_when_its_upgrade_fails(clock, outcome):
+def test_old_job_runner_keeps_getting_compatible_jobs_when_its_upgrade_fails(clock, outcome, monkeypatch):
+    monkeypatch.setitem(FEATURES, "serving", ("0.5.0", "--port"))
     node = OldRunner()
     node.gets()
     node.end_login(outcome)

@@ -435,7 +435,6 @@ def test_the_end_of_the_nodes_file_process_interrupts_a_transfer():
 
 def test_no_process_of_an_older_release_runs_a_job_with_files(project):
     spec, posted = snapshot(project)[0], []
-    assert (spec.required_features, BatchJob(spec=spec).min_queue_release) == (["send"], "0.19.0")
     CopyFiles(spec.files, "key", "beta", pytest.fail, posted.append).handle(CopyReady())
     assert [(end.skip, end.error_message) for end in posted] == [
         (True, "the shoal that ssh starts on beta is too old for --send")

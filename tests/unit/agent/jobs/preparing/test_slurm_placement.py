@@ -8,6 +8,7 @@ from shoal.agent.jobs.claiming.agent_client import JobClient
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
+from shoal.capabilities.record.release_features import FEATURES
 
 COMPUTE = {"tesla-v100-pcie-32gb": 700, "tesla-t4": 705, "a100-sxm4-80gb": 800, "a100-pcie-40gb": 800}
 
@@ -105,13 +106,8 @@ def test_constraint_does_not_excuse_an_unknown_node(submit):
         submit("-C hsw -w nowhere")
 
 
-@pytest.mark.parametrize("line", ["--exclusive", "--hint=nomultithread"])
-def test_whole_node_and_whole_cores_are_kept_from_older_nodes_and_queues(submit, line):
-    batch = submit(line).batch
-    assert (len(batch.spec.required_features), batch.min_queue_release) == (1, "0.19.0")
-
-
-def test_older_agent_is_named_as_the_cause():
-    agent = SimpleNamespace(hello=lambda: {"version": "0.18.0"})
-    with pytest.raises(Refused, match=r"your agent has the older release 0\.18\.0; upgrade it to 0\.19\.0"):
-        JobClient.dry_run_request(agent, {"features": ["submit", "whole_node"]})
+def test_older_agent_is_named_as_the_cause(monkeypatch):
+    monkeypatch.setitem(FEATURES, "later", ("99.0.0", "--later"))
+    agent = SimpleNamespace(hello=lambda: {"version": "0.19.0"})
+    with pytest.raises(Refused, match=r"your agent has the older release 0\.19\.0; upgrade it to 99\.0\.0"):
+        JobClient.dry_run_request(agent, {"features": ["submit", "later"]})
