@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from typing import Self
 
+from ...capabilities.support.timed_waits import wait_until
 from .. import forks
 from ..client.requests import clamp_timeout_seconds
 from ..client.values import Change
@@ -128,7 +129,7 @@ class ThreadSafeNodeEventQueue(Subscription):
 
     def poll(self, timeout: float | None) -> NodeEvent | EventsLost | None:
         with self._changed:
-            self._changed.wait_for(lambda: self._ended or self.has_pending_events, timeout)
+            wait_until(self._changed, lambda: self._ended or self.has_pending_events, timeout)
             event = self.pop_event()
         if event is None:
             self._must_run()

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Mapping
 
+from ...capabilities.support.timed_waits import wait_until
 from ..client import requests
 from ..errors import BadArgument, Refused, TryAgain
 from ..protocol.service_lookup import ALL_USERS
@@ -35,8 +36,8 @@ class PublishedServer:
     def wait(self, timeout: float | str | None = None) -> bool:
         """Waits until the worker is ready. Returns False after the timeout."""
         with self._news:
-            return self._news.wait_for(
-                lambda: self._worker.publications.is_ready, requests.duration_to_seconds(timeout, "timeout")
+            return wait_until(
+                self._news, lambda: self._worker.publications.is_ready, requests.duration_to_seconds(timeout, "timeout")
             )
 
 
@@ -86,8 +87,8 @@ def publish(  # noqa: PLR0913 - the options of the command
         worker = PublishedWorker(agent, terms, "", notify_waiters, report_safely)
         try:
             with state_changed:
-                if not state_changed.wait_for(
-                    lambda: worker.publications.is_listed or worker.failure, _LISTING_TIMEOUT_SECONDS
+                if not wait_until(
+                    state_changed, lambda: worker.publications.is_listed or worker.failure, _LISTING_TIMEOUT_SECONDS
                 ):
                     raise TryAgain(f"cannot publish {name}: this node has no address, or its agent does not answer")
             if worker.failure:

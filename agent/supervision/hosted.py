@@ -11,6 +11,7 @@ from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any, Protocol
 
+from ...capabilities.support.timed_waits import wait_for_future
 from ..client.client import Client
 from ..client.host_loop import EventLoopThreadBridge, create_thread_bridge_to_running_loop
 from ..client.loops.in_thread import start_in_thread
@@ -103,7 +104,7 @@ class SupervisorContextManager:
         def stop_supervisor() -> None:
             # After an early cancellation, the supervisor may still be starting. With a frozen agent, that takes up to a
             # minute. So wait only briefly, then disconnect, and clean up once the startup has ended.
-            if self._embedded is None and wait([startup], ENDING_SECONDS).not_done:
+            if self._embedded is None and not wait_for_future(startup, ENDING_SECONDS):
                 abandoned.set_result(None)
                 startup.add_done_callback(lambda _: stack.close())
                 return

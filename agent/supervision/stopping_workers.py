@@ -35,6 +35,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ...capabilities.support.timed_waits import JoinableThread
 from .worker_calls import wait_for_claim_end, wait_for_grace_period_end
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class _WaitKind(enum.Enum):
 class _WaitForWorkerStop:
     kind: _WaitKind
     worker: Worker
-    thread: threading.Thread | None = None
+    thread: JoinableThread | None = None
     """The thread that polls the worker's node; None until that thread has been started."""
 
 
@@ -66,7 +67,7 @@ class StoppingWorkers:
         self,
         client: AnyClient,
         *,
-        start_thread: Callable[[Callable[[], None]], threading.Thread],
+        start_thread: Callable[[Callable[[], None]], JoinableThread],
         is_running: Callable[[], bool],
     ) -> None:
         self._client = client
@@ -87,7 +88,7 @@ class StoppingWorkers:
         return len(self._waits_of_kind(_WaitKind.IN_GRACE))
 
     @property
-    def cancelling_threads(self) -> list[threading.Thread]:
+    def cancelling_threads(self) -> list[JoinableThread]:
         """The threads that cancel a worker. Their cancellation may not have reached the worker's node yet."""
         return [wait.thread for wait in self._waits_of_kind(_WaitKind.CANCELLED) if wait.thread is not None]
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Literal, get_args
 
+from ....capabilities.support.timed_waits import wait_for_event
 from ....capabilities.values.checks import check_name
 from ....capabilities.values.errors import ValueRefused
 from ...client import requests
@@ -221,23 +222,24 @@ def _run_shoal_command(
         raise BadArgument(f"cannot run the command: {error}") from None
     output_tail = collections.deque[str](maxlen=_TAIL_LINES)
     timed_out = threading.Event()
+    finished = threading.Event()
 
-    def give_up() -> None:
-        timed_out.set()
-        _interrupt_child(child)
+    def give_up_after_timeout() -> None:
+        if not wait_for_event(finished, seconds):
+            timed_out.set()
+            _interrupt_child(child)
 
-    timer = threading.Timer(seconds or 0, give_up)
     with child:
         try:
             if seconds is not None:
-                timer.start()
+                threading.Thread(target=give_up_after_timeout).start()
             for raw_line in child.stdout or ():
                 line = raw_line.decode(errors="replace").rstrip("\n")
                 output_tail.append(line)
                 (report or _print_to_stderr)(line)
             child.wait()
         finally:
-            timer.cancel()
+            finished.set()
             _interrupt_child(child)
 
     if child.returncode:

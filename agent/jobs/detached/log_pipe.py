@@ -12,6 +12,7 @@ import os
 import threading
 import time
 
+from ....capabilities.support.timed_waits import wait_until
 from ..system import events
 from ..system.output_pipe import OutputPipe
 
@@ -90,7 +91,7 @@ class LogPipe(OutputPipe):
         while not self._is_closed:
             wait_s = math.inf if self._lines is None else self._lines.due_at - time.monotonic()
             with self._changed:
-                self._changed.wait_for(lambda: self._backlog or self._is_closed, None if wait_s == math.inf else wait_s)
+                wait_until(self._changed, lambda: self._backlog or self._is_closed, wait_s)
             self._write_backlog()
 
     def _write_backlog(self, *, with_rest: bool = False) -> None:

@@ -11,10 +11,10 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import threading
 import time
 from collections.abc import Collection, Iterable
 
+from ....capabilities.support.timed_waits import JoinableThread
 from ...errors import TryAgain
 from ..system.events import start_daemon_thread
 
@@ -34,7 +34,7 @@ class OutputPipeGuard:
     """
 
     def __init__(self) -> None:
-        self._threads: list[threading.Thread] = []
+        self._threads: list[JoinableThread] = []
 
     def keep_output_pipes_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
         """Keeps the `writers` from dying of SIGPIPE when the processes that read their output exit.
@@ -58,7 +58,7 @@ class OutputPipeGuard:
         """Waits briefly until the remaining output has been copied. Call it after all writers have exited."""
         deadline = time.monotonic() + _FLUSH_SECONDS
         for thread in self._threads:
-            thread.join(deadline - time.monotonic())
+            thread.join_within(deadline - time.monotonic())
 
     def _drain_after_readers_exit(self, pipe_fd: int, pipe_name: str, readers: list[int], *, is_logged: bool) -> None:
         """Starts a thread that waits for the pipe's readers to exit, and then reads the pipe to its end.

@@ -129,7 +129,7 @@ def probe_login(agent: Client, node: Node, variables: Variables, seconds: float 
     try:
         # Log in from a thread that can be abandoned, because a child of ssh can keep the pipes open after ssh is
         # killed.
-        events.start_daemon_thread(log_in).join(seconds)
+        events.start_daemon_thread(log_in).join_within(seconds)
         return failure
     finally:
         process.kill()

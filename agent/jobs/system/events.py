@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from queue import Empty, SimpleQueue
 
+from ....capabilities.support.timed_waits import JoinableThread, TimedQueue, wait_for_event
 from ... import forks
 from ...errors import BadFrame, TryAgain
 from ...protocol.frames import REPLY_BYTES, FrameReader, encode_in_parts
@@ -27,15 +28,13 @@ TERMINATING_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIG
 FORWARDED_SIGNALS = (*TERMINATING_SIGNALS, "SIGTSTP", "SIGCONT", "SIGWINCH")
 # Maximum number of bytes to read at once. It equals the size of a pipe's buffer on Linux.
 CHUNK_BYTES = 64 << 10
-# The timeout in seconds that replaces any longer one, because Python's locks reject an infinite timeout.
-_MAX_WAIT_SECONDS = 1e8
 
 
 class EventQueue:
     """A thread-safe queue of (source, message) pairs for a process's main loop. The source of a signal is None."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[tuple[object, JobMessage | None]] = SimpleQueue()
+        self._queue = TimedQueue[tuple[object, JobMessage | None]]()
 
     def post(self, source: object, message: JobMessage | None) -> None:
         self._queue.put((source, message))
@@ -43,7 +42,7 @@ class EventQueue:
     def next_event(self, timeout: float | None = None) -> tuple[object, JobMessage | None]:
         """Waits for the next event, and returns its source and message. Returns (None, None) after the timeout."""
         try:
-            return self._queue.get(timeout=None if timeout is None else min(max(0.0, timeout), _MAX_WAIT_SECONDS))
+            return self._queue.get_within(timeout)
         except Empty:
             return None, None
 
@@ -102,7 +101,7 @@ class MessageWriter:
         """Waits until the queued messages are written."""
         written = threading.Event()
         self._outbox.put(written)
-        written.wait(timeout)
+        wait_for_event(written, timeout)
 
     def close(self) -> None:
         """Stops accepting messages. The descriptor is closed after the queued messages have been written."""
@@ -114,9 +113,9 @@ def _noop_signal_handler(_number: int, _frame: object) -> None:
     """Does nothing: Python has already written the signal's number to the wakeup descriptor."""
 
 
-def start_daemon_thread(work: Callable[[], object]) -> threading.Thread:
+def start_daemon_thread(work: Callable[[], object]) -> JoinableThread:
     """Starts a thread that does not keep the process alive. Raises TryAgain if the system cannot create a thread."""
-    thread = threading.Thread(target=work, daemon=True)
+    thread = JoinableThread(work)
     try:
         thread.start()
     except RuntimeError:

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 
+from ....capabilities.support.timed_waits import wait_for_notify
 from . import events
 from .large_pipes import LARGE_PIPE_BYTES, enlarge_pipe
 
@@ -105,7 +106,7 @@ class OutputPipe:
                     return
                 self._restore_blocking()
                 if len(self._backlog) >= _MAX_BACKLOG_BYTES:
-                    self._changed.wait(check_s)
+                    wait_for_notify(self._changed, check_s)
                 elif has_output:
                     self._read_into_backlog()
 

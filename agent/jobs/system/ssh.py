@@ -331,7 +331,7 @@ class SshProcess:
         # The login has failed. Choose the output that explains why, and show the user the other stderr lines.
         self.process.wait()
         # Wait only briefly for the end of stderr, because the master of a shared ssh connection keeps that pipe open.
-        self._stderr_thread.join(1.0)
+        self._stderr_thread.join_within(1.0)
         if self.process.returncode == _EXIT_SHOAL_NOT_FOUND:
             # The start script reports a missing shoal on stdout, while stderr may hold only a login banner.
             self._failure_output = output or self._failure_output

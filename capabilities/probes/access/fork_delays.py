@@ -7,6 +7,7 @@ import time
 from collections.abc import Generator
 
 from ...support.fork_waits import delay_forks
+from ...support.timed_waits import wait_for_event
 
 
 class ForkDelay:
@@ -61,7 +62,7 @@ class ForkDelay:
         if self._hung in self._running:  # do not wait again for a critical section that is known to hang
             return
         for finished in self._running.copy():
-            if not finished.wait(deadline - time.monotonic()):
+            if not wait_for_event(finished, deadline - time.monotonic()):
                 self._hung = finished
                 return
 

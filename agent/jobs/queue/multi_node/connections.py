@@ -13,6 +13,7 @@ from collections.abc import Generator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .....capabilities.record.release_features import is_older
+from .....capabilities.support.timed_waits import wait_for_event
 from .....capabilities.values.decimals import parse_fraction
 from .... import __version__
 from ....client.connection import is_from_signal_handler
@@ -303,7 +304,7 @@ class RemoteQueue(QueueClient):
         On its own, ssh would wait for hours for a node that has lost power.
         """
         block_finished = threading.Event()
-        events.start_daemon_thread(lambda: block_finished.wait(seconds) or self._bridge.kill())
+        events.start_daemon_thread(lambda: wait_for_event(block_finished, seconds) or self._bridge.kill())
         try:
             yield
         except TimeoutError as error:  # raised by a signal handler of the calling program

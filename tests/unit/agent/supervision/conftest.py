@@ -26,7 +26,9 @@ def clock(monkeypatch):
     for module in (loop, lingering_claims, capacity, start_runner, worker_calls):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(loop, "threading", clock)
-    monkeypatch.setattr(loop, "SimpleQueue", clock.Queue)
+    monkeypatch.setattr(loop, "TimedQueue", clock.Queue)
+    monkeypatch.setattr(loop, "JoinableThread", clock.Thread)
+    monkeypatch.setattr(loop, "wait_for_notify", lambda condition, timeout_s: condition.wait(timeout_s))
     yield clock
     clock.close()
 

@@ -101,14 +101,13 @@ class VirtualThreads:
         self._waiters.remove(waiter)
         waiter.gate.release()
 
-    def Thread(self, target, name="", daemon=True):  # noqa: N802 - replaces threading.Thread
-        """Stands in for `threading.Thread`: returns an unstarted thread that will call `target` in virtual time.
+    def Thread(self, target, name=""):  # noqa: N802 - replaces JoinableThread
+        """Stands in for `JoinableThread`: returns an unstarted thread that will call `target` in virtual time.
 
         The threads take turns, which makes tests deterministic. This thread runs only while all others wait, and hands
         over to the next thread when it finishes.
         """
         clock = self
-        assert daemon, "it would keep the program from ending"
 
         class Thread(threading.Thread):
             is_done = False
@@ -136,6 +135,8 @@ class VirtualThreads:
             def join(self, timeout=None):
                 clock.wait(lambda: self.is_done, timeout)
 
+            join_within = join
+
         return Thread(name=name, daemon=True)
 
     def Condition(self):  # noqa: N802 - replaces threading.Condition
@@ -153,13 +154,13 @@ class VirtualThreads:
 
         return Condition()
 
-    def Queue(self):  # noqa: N802 - replaces queue.SimpleQueue
-        """Returns a queue whose `get` waits in virtual time."""
+    def Queue(self):  # noqa: N802 - replaces TimedQueue
+        """Returns a queue whose `get_within` waits in virtual time."""
         clock = self
 
         class Queue(queue.SimpleQueue):
-            def get(self, timeout=None):
+            def get_within(self, timeout):
                 clock.wait(lambda: not self.empty(), timeout)
-                return super().get(block=False)
+                return self.get(block=False)
 
         return Queue()

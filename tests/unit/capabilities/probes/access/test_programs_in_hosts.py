@@ -65,7 +65,7 @@ def test_concurrent_fork_in_the_host_process_does_not_block_running_a_program():
 
         def is_fork_waiting():
             frame = sys._current_frames()[threading.main_thread().ident]
-            return frame.f_code.co_name == "wait" and frame.f_back.f_back.f_code.co_name == "_before_fork"
+            return frame.f_code.co_name == "wait" and frame.f_back.f_back.f_code.co_name == "wait_for_event"
 
         def pause(*arguments):
             is_starting.set()
