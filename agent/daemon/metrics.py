@@ -153,7 +153,7 @@ def _count_unwritten_state_files(parts: AgentParts) -> Iterator[MetricSample]:
 
 def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[MetricSample]:
     return (
-        ((outcome,), parts.claims.outcome_counts[outcome])
+        ((outcome,), parts.claims.outcomes.counts[outcome])
         for outcome in ("granted", "denied", "released", "expired", "lost")
     )
 

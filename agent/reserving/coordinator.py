@@ -210,7 +210,7 @@ class ClaimCoordinator:
                     del self._grants[next(iter(self._grants))]
             else:
                 # Remember the id, so that a later lookup reports it as ended rather than unknown.
-                self._agent.claims.ended_ids.append(request.claim_id)
+                self._agent.claims.outcomes.ended_ids.append(request.claim_id)
             return outcome
 
     async def check_group_fits(self, request: ReserveRequest) -> ReserveOutcome:

@@ -1,7 +1,8 @@
 """Grants, renews and ends the claims on this node, and serves the node's wait queue.
 
 The modules `ledger` (the table of active claims), `accounting` and `wait_queue` make the decisions, and do no I/O. This
-module supplies them with measurements and the current time, and saves the claims to disk through `store`.
+module supplies them with measurements and the current time, and carries their decisions out. It stores
+through `claim_writes` and `store`, gossips and notifies through `announcer`, and logs through `outcomes`.
 
 A claim's *holder* is the node that requested the claim, and its *fence* is its fencing token. A *ticket* is an entry in
 the wait queue. A *worker* is a long-running server that runs under a claim.
@@ -11,23 +12,16 @@ the wait queue. A *worker* is a long-running server that runs under a claim.
 
 from __future__ import annotations
 
-import contextlib
 import hmac
 import math
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol
 
-import attrs
 import trio
 
 from ....capabilities.record.record import NodeCapabilities
-from ....capabilities.support.phrases import short_id
 from ....placement.nodes.runtimes import Runtime
-from ....placement.resources.demand import MILLI_PER_UNIT
-from ....placement.resources.usage import MAX_CLAIMS, NO_USAGE, Usage
 from ...errors import StateUnusable
-from ...log import Log
 from ...protocol import claim_marks
 from ...protocol.claim_terms import LONGEST_TTL_SECONDS
 from ...protocol.worker_labels import HEALTH
@@ -36,20 +30,19 @@ from ..gpu_owner.machine_share import SharedMachineUsage
 from ..gpus import GpuDevice
 from ..state.directory import StateDirectory
 from .accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
+from .announcer import ClaimAnnouncer
 from .attempts import ForwardedRequestTracker
 from .claim import Claim, ClaimDenied, ClaimRequest, hash_secret
-from .eviction import sum_worker_usage_by_gpu
+from .claim_writes import ClaimWrites, LeaseRenewal
 from .gpu_idleness import GpuIdleTracker
 from .ledger import ClaimLedger
+from .outcomes import ClaimOutcomes
 from .permanent_workers import PermanentWorkersFile
 from .queue_messages import TicketStatus, WaitGroupSummary
 from .shutdown import MachineShutdown
 from .store import GRANT_PAUSE_SECONDS, ClaimStore, StoredClaims
 from .usage_meter import UsageMeter
 from .wait_queue import REPLAN_SECONDS, TicketKey, WaitQueue, ticket_key
-from .worker_replacement import replacement_reason, replacement_start_time
-
-log: Log = Log("shoal.claims")
 
 # The maximum seconds between two checks for expired claims. The system clock can jump forward while the checking task
 # sleeps, and this limit bounds how late an expiry is then noticed.
@@ -74,39 +67,8 @@ class MeasurementSource(Protocol):
     async def measure_gpus(self) -> None: ...
 
 
-class LeaseRenewal(NamedTuple):
-    """A request to extend a claim's lease to `ttl` seconds from now.
-
-    If `ttl` is None, the claim's stored TTL is used, capped at `max_ttl`.
-    """
-
-    claim_id: str
-    ttl: float | None
-    max_ttl: float
-
-
-@attrs.define
-class _PendingClaimWrite:
-    """Tracks a claim while it is being written to disk, so that the claim can be rolled back if the write fails.
-
-    `last_confirmed` is the last version of the claim that was confirmed to a caller, or None for a new claim.
-    `writer_count` is the number of tasks that are currently writing the claim.
-    """
-
-    last_confirmed: Claim | None
-    writer_count: int = 0
-
-
 class ClaimManager:
-    """Grants, renews and ends the claims (leases on resources) of this node.
-
-    The callback `on_usage_changed` is called whenever the node's gossiped resource usage changes. The callback
-    `on_claim_lost` is called with a claim's id when a user loses a claim without having released it, for example
-    because the lease has expired.
-
-    The channel `notices` yields the notifications to send to other nodes. Each notification is a pair of the
-    recipient's node id and the id of what has changed: a wait queue entry, or a claim that was lost or modified.
-    """
+    """Grants, renews and ends the claims (leases on resources) of this node."""
 
     def __init__(
         self,
@@ -138,10 +100,8 @@ class ClaimManager:
             self.wait_queue.services.keep_resources_after_reboot(self._permanent_workers.before_reboot, clock.unix())
 
         # Set up the status data that other parts of the agent read or update.
-        self.usage: Usage = NO_USAGE
-        """This node's resource usage as it is gossiped to other nodes."""
-        self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
-        """The ids of the claims that have most recently ended or been denied."""
+        self.outcomes: ClaimOutcomes = ClaimOutcomes(self.ledger, stored.ended_ids)
+        self.announcer: ClaimAnnouncer = ClaimAnnouncer(self.accounting, self.wait_queue)
         self.paused_until: float = stored.paused_until
         """The time until which this node grants no claims.
 
@@ -153,39 +113,14 @@ class ClaimManager:
         self.usage_meter: UsageMeter = UsageMeter(state, clock, self.ledger)
         self.machine_share: SharedMachineUsage = SharedMachineUsage()
         """The resources that other agents on this machine have granted or reserved."""
-
-        # Set up the callbacks and the notification channel through which this class reports events.
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
         """A callback that asks the other agents on this machine which resources they have granted.
 
         It is None until another agent has been found on this machine.
         """
-        self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
-        self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
-        self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
-        """A callback that gets a claim's id when the claim's work is asked to stop, and when the claim ends."""
-        self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _reasons: None
-        """A callback that gets the workers to replace (for example on a faulty GPU), as {claim id: reason}."""
-        self._notice_sender, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
-        self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
 
-        # Set up the bookkeeping for recently ended claims, unfinished disk writes and the background task.
-        self.outcome_counts: Counter[str] = Counter[str]()
-        """The number of claims granted, denied, released, expired and lost since the agent started."""
-        self._fences_reported_lost: deque[int] = deque(maxlen=MAX_CLAIMS)
-        self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
-        """A (claim id, reason) pair for each claim that has recently ended."""
-        self._stop_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
-        """A (claim id, reason) pair for each claim that was recently cancelled with a grace period."""
         self._attempts = ForwardedRequestTracker()
-        self._pending_writes: dict[int, _PendingClaimWrite] = {}
-        """The claims that are being written to disk, keyed by fencing token."""
-        self._stored_ttls: dict[int, float] = {}
-        """The TTL on disk of each claim whose TTL a renewal has changed since the last write, by fencing token."""
-        self._stored_ttls_revision = 0
-        """The store's revision for which `_stored_ttls` holds."""
-        self._next_replacement_at = math.inf
-        """The next time at which a worker comes so close to its time limit that it should be replaced."""
+        self._writes = ClaimWrites(self._store, self.ledger, self.outcomes.record_grant, self._handle_rollback)
         self._sleep_scope = trio.CancelScope()
         """The cancel scope in which the background task sleeps. Setting an earlier deadline wakes the task sooner."""
 
@@ -222,15 +157,7 @@ class ClaimManager:
             new_requests = [request for request, claim in zip(requests, existing_claims, strict=True) if not claim]
             new_claims = self._grant_new_claims(new_requests, refusal_reason)
         except ClaimDenied as denial:
-            self.outcome_counts["denied"] += 1
-            self.ended_ids.append(first_request.claim_id)
-            log.info(
-                "claim.denied",
-                claim=first_request.claim_id,
-                holder=short_id(first_request.holder),
-                uid=first_request.uid,
-                reason=str(denial),
-            )
+            self.outcomes.record_denial(first_request, str(denial))
             raise
 
         # Merge the existing and the new claims in the order of the requests, and save them before responding.
@@ -238,7 +165,8 @@ class ClaimManager:
         for claim in claims:
             self._attempts.record_claim_reuse(claim, first_request.attempt)
         self._recompute_and_gossip_resource_usage(self.accounting.measurement, self.now())
-        await self._store_claims_or_roll_back(claims, existing_claims)
+        self._schedule_background_task_wakeup()
+        await self._writes.store_or_roll_back(claims, existing_claims)
 
         # On a retry, a reused claim may have ended during the disk write. If so, start over, so that the caller does
         # not get a claim that has ended.
@@ -284,7 +212,7 @@ class ClaimManager:
             self.refresh()
 
         old_claims = [claim for renewal in renewals if (claim := self.ledger.get(renewal.claim_id)) is not None]
-        asks_for_longer_ttl = self._record_ttl_changes(renewals)
+        asks_for_longer_ttl = self._writes.record_ttl_changes(renewals)
         results = [self.ledger.renew(claim_id, ttl, now, max_ttl) for claim_id, ttl, max_ttl in renewals]
         renewed_claims = [claim for claim in results if claim is not None]
         if renewed_claims:
@@ -294,19 +222,9 @@ class ClaimManager:
             # confirms it. That can change the order of the wait queue, so recompute the queue and the node's usage.
             if any(old.is_held for old in old_claims):
                 self.refresh()
-            await self._store_claims_or_roll_back(renewed_claims, old_claims, must_be_stored=asks_for_longer_ttl)
+            self._schedule_background_task_wakeup()
+            await self._writes.store_or_roll_back(renewed_claims, old_claims, must_be_stored=asks_for_longer_ttl)
         return results
-
-    def _record_ttl_changes(self, renewals: Sequence[LeaseRenewal]) -> bool:
-        """Remembers the stored TTLs that `renewals` will change. Returns True if any renewal exceeds the stored TTL."""
-        if self._stored_ttls_revision != self._store.stored_revision:
-            self._stored_ttls_revision = self._store.stored_revision
-            self._stored_ttls.clear()
-        asks_for_longer_ttl = False
-        for claim_id, ttl, _ in renewals:
-            if ttl is not None and (claim := self.ledger.get(claim_id)) is not None:
-                asks_for_longer_ttl |= ttl > self._stored_ttls.setdefault(claim.fence, claim.ttl)
-        return asks_for_longer_ttl
 
     def adopt(self, claim_id: str, secret: str, uid: int) -> None:
         """Lets the local user `uid` take over renewing a claim.
@@ -350,7 +268,7 @@ class ClaimManager:
         """
         has_just_started_without_claims = (
             not len(self.ledger)
-            and not self.outcome_counts["granted"]
+            and not self.outcomes.counts["granted"]
             and self.now() < self._started_at + GRANT_PAUSE_SECONDS
         )
         return has_just_started_without_claims and bool(socket) and any(claim_marks.find_job_pids_of_agent(socket))
@@ -369,24 +287,23 @@ class ClaimManager:
             # recorded as having failed.
             self.ledger.cancel(claim, self.now())
             await self.release(claim.claim_id, reason)
-            self.notify_requesting_node(claim.holder, claim.claim_id)
+            self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
 
     def cancel_with_grace_period(self, claim: Claim, reason: str) -> None:
         """Cancels a claim, but gives its work time to stop before the claim ends.
 
         The caller must call `refresh` afterwards.
         """
-        log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
-        self._stop_reasons.append((claim.claim_id, reason))
+        self.outcomes.record_cancellation(claim, reason)
         self._announce_claim_stopping(self.ledger.cancel(claim, self.now(), reason))
 
     def _announce_claim_stopping(self, claim: Claim) -> None:
-        self.on_claim_ending(claim.claim_id)
-        self.notify_requesting_node(claim.holder, claim.claim_id)
+        self.announcer.on_claim_ending(claim.claim_id)
+        self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
         # A client that supports a graceful stop treats the stop request as the loss of its claim. Report the loss now,
         # before the claim ends, so that all other clients that watch the claim see the same state.
         if claim.is_graceful:
-            self.report_lost_claim_once(claim.claim_id, claim.fence)
+            self.announcer.report_lost_claim_once(claim.claim_id, claim.fence)
         self._store.append_changes_if_disk_is_fast()
         self._schedule_background_task_wakeup()
 
@@ -406,21 +323,8 @@ class ClaimManager:
         finally:
             self._schedule_background_task_wakeup()
             self.refresh()
-        log.info("claim.extended", **_claim_log_fields(extended_claim), time_s=extended_claim.time_s)
-        self.notify_requesting_node(extended_claim.holder, extended_claim.claim_id)
-
-    def stop_reason(self, claim_id: str) -> str:
-        """Returns why a claim was cancelled with a grace period, or "" if no such cancellation is remembered.
-
-        The claim may still be active, or may have ended already.
-        """
-        if (claim := self.ledger.get(claim_id)) is not None and claim.is_cancelled and not claim.is_graceful:
-            return claim.stop_reason
-        return next((reason for stopped_id, reason in reversed(self._stop_reasons) if stopped_id == claim_id), "")
-
-    def end_reason(self, claim_id: str) -> str:
-        """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""
-        return next((reason for ended_id, reason in reversed(self._end_reasons) if ended_id == claim_id), "")
+        self.outcomes.record_extension(extended_claim)
+        self.announcer.notify_requesting_node(extended_claim.holder, extended_claim.claim_id)
 
     async def release(self, claim_id: str, reason: str = "") -> Claim | None:
         """Ends a claim and returns it, or returns None if there is no such claim.
@@ -430,7 +334,6 @@ class ClaimManager:
         claim = self.ledger.release(claim_id)
         if claim is not None:
             self._record_claim_end(claim, "released", reason)
-            log.info("claim.released", **self._log_fields_for_ended_claim(claim))
             self._store.mark_dirty()
             self._schedule_background_task_wakeup()
             try:
@@ -527,7 +430,7 @@ class ClaimManager:
             return
 
         # Wake up at the next deadline of a claim or a worker, or after the polling interval if that is sooner.
-        seconds_until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
+        seconds_until_due = min(self.ledger.next_action_at, self.announcer.next_replacement_at) - self.now()
         if self.wait_queue.workers_to_stop(self.now()):
             seconds_until_due = 0.0
         polling_interval = REPLAN_SECONDS if queue_needs_polling else _MAX_CHECK_INTERVAL_SECONDS
@@ -584,13 +487,11 @@ class ClaimManager:
             return
 
         self.ledger.release(claim.claim_id)
-        log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
         self._record_and_announce_lost_claim(claim, "expired")
 
     def _end_claims_on_lost_gpu(self, gpu_id: str) -> None:
         for claim in list(self.ledger.claims_by_gpu.get(gpu_id, {}).values()):
             self.ledger.release(claim.claim_id)
-            log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
             self._record_and_announce_lost_claim(claim, "lost")
 
     def _recompute_and_gossip_resource_usage(
@@ -604,36 +505,14 @@ class ClaimManager:
         was_recomputed = self.accounting.update(self.ledger, measurement, now)
         self.usage_meter.schedule_save()
         self._reschedule_wait_queue_and_notify_agents(now, entry_not_to_notify)
-        self._report_workers_to_replace(measurement.devices, now)
+        self.announcer.report_workers_to_replace(now)
 
         # Set a timer if a timeout is pending, such as a worker's idle timeout, because no event announces its expiry.
-        has_deadline = min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
+        has_deadline = min(self.accounting.next_update_at, self.announcer.next_replacement_at) < math.inf
         if has_deadline or self.wait_queue.services.needs_periodic_update:
             self._schedule_background_task_wakeup()
 
-        # Collect the wait queue's statistics for gossip. `held` is each user's claimed amounts, for fair-share
-        # scheduling. `kept` lists the GPUs that are reserved for waiting requests.
-        queue_fields = {
-            "waiters": self.wait_queue.waiter_count,
-            "held": self.wait_queue.held_amounts,
-            "kept": tuple(sorted(self.wait_queue.reserved_gpus())),
-            "workers": sum_worker_usage_by_gpu(self.wait_queue.services.workers.values(), self.accounting),
-        }
-        have_queue_fields_changed = self.usage._replace(**queue_fields) != self.usage
-        if have_queue_fields_changed or (was_recomputed and self.accounting.needs_publishing(self.usage)):
-            self.usage = self.accounting.usage._replace(serial=self.usage.serial + 1, **queue_fields)
-            self.on_usage_changed(self.usage)
-
-    def _report_workers_to_replace(self, devices: Sequence[GpuDevice], now: float) -> None:
-        """Reports the workers that should be replaced now, and records when the next replacement will be due."""
-        reason_by_claim_id: dict[str, str] = {}
-        self._next_replacement_at = math.inf
-        for claim in self.wait_queue.services.workers.values():
-            if reason := replacement_reason(claim, devices, now):
-                reason_by_claim_id[claim.claim_id] = reason
-            else:
-                self._next_replacement_at = min(self._next_replacement_at, replacement_start_time(claim))
-        self.on_replacements_needed(reason_by_claim_id)
+        self.announcer.gossip_usage_if_changed(was_recomputed=was_recomputed)
 
     def _reschedule_wait_queue_and_notify_agents(
         self, now: float, entry_not_to_notify: TicketKey | None = None
@@ -643,50 +522,24 @@ class ClaimManager:
         An agent is also notified if its gang request has become blocked by a competing request.
         """
         for holder, _, ticket in self.wait_queue.update(now, entry_not_to_notify):
-            self.notify_requesting_node(holder, ticket)
+            self.announcer.notify_requesting_node(holder, ticket)
 
     def _record_and_announce_lost_claim(self, claim: Claim, outcome: str) -> None:
         self._record_claim_end(claim, outcome, claim.end_reason(self.now()))
         self._store.append_changes_if_disk_is_fast()
         self._schedule_background_task_wakeup()
-        self.report_lost_claim_once(claim.claim_id, claim.fence)
-        self.notify_requesting_node(claim.holder, claim.claim_id)
-
-    def _log_fields_for_ended_claim(self, claim: Claim) -> dict[str, Any]:
-        held_s = None if claim.granted_at is None else round(max(0.0, self.now() - claim.granted_at), 1)
-        return {
-            **_claim_log_fields(claim),
-            "user": claim.user or str(claim.uid),
-            "job": claim.job or None,
-            "held_s": held_s,
-            "gpu_share": claim.gpu_milli / MILLI_PER_UNIT,
-            "cpus": claim.cpus_milli / MILLI_PER_UNIT,
-        }
+        self.announcer.report_lost_claim_once(claim.claim_id, claim.fence)
+        self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
 
     def _record_claim_end(self, claim: Claim, outcome: str, reason: str) -> None:
-        self.outcome_counts[outcome] += 1
+        self.outcomes.record_end(claim, outcome, reason, self.now())
         self.usage_meter.charge_ended_claim(claim)
-        self._stored_ttls.pop(claim.fence, None)
-        self._end_reasons.append((claim.claim_id, reason))
-        self.on_claim_ending(claim.claim_id)
-        self.ended_ids.append(claim.claim_id)
+        self._writes.forget(claim)
+        self.announcer.on_claim_ending(claim.claim_id)
 
-    def notify_requesting_node(self, holder: str, claim_id: str) -> None:
-        """Queues a message that tells the node `holder` that one of its claims or wait queue entries has changed."""
-        # Drop the notification if the channel is full. The recipient still learns of the change when it next renews its
-        # claim or its wait queue entry.
-        with contextlib.suppress(trio.WouldBlock):
-            self._notice_sender.send_nowait((holder, claim_id))
-
-    def report_lost_claim_once(self, claim_id: str, fence: int) -> None:
-        """Calls the `on_claim_lost` callback, unless the loss of this claim has already been reported.
-
-        The same loss can be noticed twice: by the check for expired claims, and by the task that renews the claim.
-        `fence`, the claim's unique fencing token, is used to detect the duplicate.
-        """
-        if fence not in self._fences_reported_lost:
-            self._fences_reported_lost.append(fence)
-            self.on_claim_lost(claim_id)
+    def _handle_rollback(self) -> None:
+        self._schedule_background_task_wakeup()
+        self.refresh()
 
     def now(self) -> float:
         """Returns the current Unix time, from the clock that is used for claims and the wait queue."""
@@ -696,73 +549,6 @@ class ClaimManager:
         return StoredClaims(
             self.ledger,
             self.accounting.unclaimed_use_mb,
-            list(self.ended_ids)[-_MAX_STORED_ENDED_IDS:],
+            list(self.outcomes.ended_ids)[-_MAX_STORED_ENDED_IDS:],
             self.paused_until,
         )
-
-    async def _store_claims_or_roll_back(
-        self, claims: Sequence[Claim], old_claims: Sequence[Claim | None], *, must_be_stored: bool = False
-    ) -> None:
-        """Writes new or renewed claims to disk, and undoes the change if the write raises or is cancelled.
-
-        `old_claims` holds the previous version of each claim, or None for a new claim.
-
-        Several tasks may be writing the same claim at once, for example a grant and its retry. If one write fails,
-        another may still succeed. So only the last task to finish rolls back.
-        """
-        # Register this task as a writer of each claim.
-        writes = [
-            (claim, self._pending_writes.setdefault(claim.fence, _PendingClaimWrite(old_claim)))
-            for claim, old_claim in zip(claims, old_claims, strict=True)
-        ]
-        for _, pending_write in writes:
-            pending_write.writer_count += 1
-
-        try:
-            self._schedule_background_task_wakeup()
-            # If the disk write fails, deny a new claim or a longer TTL, which a restart would forget. Let an ordinary
-            # renewal succeed, or else one job that fills the disk would make the leases of all other jobs expire.
-            has_new_claim = any(pending_write.last_confirmed is None for _, pending_write in writes)
-            if has_new_claim or must_be_stored:
-                await self._store.write()
-            else:
-                await self._store.write_or_log_error()
-            # Check for a cancellation now, because the write may have run in a thread, which ignores cancellation.
-            await trio.lowlevel.checkpoint_if_cancelled()
-
-            # Mark these versions of the claims as confirmed, so that they are not rolled back.
-            for claim, pending_write in writes:
-                if pending_write.last_confirmed is None:
-                    self.outcome_counts["granted"] += 1
-                    log.info("claim.granted", **_claim_log_fields(claim))
-                pending_write.last_confirmed = claim
-        finally:
-            for claim, pending_write in writes:
-                self._finish_pending_write(claim, pending_write)
-
-    def _finish_pending_write(self, claim: Claim, pending_write: _PendingClaimWrite) -> None:
-        """Records that one task has finished writing `claim` to disk, successfully or not.
-
-        Several tasks may be writing the same claim. The last task to finish rolls the claim back to the latest version
-        that was confirmed to a caller.
-        """
-        pending_write.writer_count -= 1
-        if pending_write.writer_count:
-            return
-        del self._pending_writes[claim.fence]
-        if self.ledger.roll_back(claim, pending_write.last_confirmed):
-            # Write the rollback to disk. The undone change may already be on disk, as part of another task's write.
-            self._store.append_changes_if_disk_is_fast()
-            self._schedule_background_task_wakeup()
-            self.refresh()
-
-
-def _claim_log_fields(claim: Claim) -> dict[str, Any]:
-    return {
-        "claim": claim.claim_id,
-        "holder": short_id(claim.holder),
-        "uid": claim.uid,
-        "memory_mb": claim.memory_mb,
-        "gpus": list(claim.gpus),
-        "fence": claim.fence,
-    }

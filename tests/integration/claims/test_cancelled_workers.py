@@ -87,7 +87,7 @@ async def test_callers_that_time_out_or_disconnect_get_no_grant(open_lab):
             async with await trio.open_unix_socket(lab.folder / "desk.http.sock") as http:
                 head = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(json.dumps(asked))}"
                 await http.send_all(f"POST /v1/claim HTTP/1.1\r\n{head}\r\n\r\n{json.dumps(asked)}".encode())
-                await lab.until(lambda: lab.books("box").outcome_counts["denied"])
+                await lab.until(lambda: lab.books("box").outcomes.counts["denied"])
             with Client(lab["desk"].socket_path, timeout=2) as hasty:
                 assert "is stopping" in (await trio.to_thread.run_sync(hasty.call, "claim", asked))["reason"]
             nursery.cancel_scope.cancel()

@@ -208,7 +208,7 @@ async def test_a_request_can_wait_for_a_node_at_its_limit_of_claims(open_lab):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(release_one)
             assert (await lab.call("desk", "reserve", claim_id="new", gpus=1, wait_s=30))["ok"]
-        assert lab.books("box").outcome_counts["denied"] < 15
+        assert lab.books("box").outcomes.counts["denied"] < 15
 
 
 async def test_lease_that_expires_while_its_node_is_unreachable_names_that_node_in_the_reason(open_lab, gate):

@@ -216,7 +216,7 @@ async def test_a_request_with_the_id_of_a_stopping_claim_is_refused_or_waits(ope
             nursery.start_soon(successor)
             await trio.sleep(1)
             assert (fences, lab.held()) == ([], {"box": ["actor"]})
-            assert lab.books("box").outcome_counts["denied"] < 20, "the waiter must not ask in a tight loop"
+            assert lab.books("box").outcomes.counts["denied"] < 20, "the waiter must not ask in a tight loop"
         with trio.fail_after(AT_ONCE):
             await lab.until(lambda: fences)
     assert fences[0] > first.fence

@@ -113,7 +113,7 @@ async def test_reserve_with_check_reports_feasibility_without_claiming_anything(
 
         assert [await verdict(gpus=1, copies=copies) for copies in (1, 2, 3)] == ["fits", "fits", "infeasible"]
         assert await verdict(gpus=3) == "infeasible"
-        assert not lab.books("box").outcome_counts
+        assert not lab.books("box").outcomes.counts
         await lab.call("desk", "reserve", claim_id="b", gpus=1)
         assert [await verdict(gpus=2), await verdict(gpus=1, copies=2)] == ["busy", "busy"]
 

@@ -155,5 +155,5 @@ async def test_cost_of_a_claim_does_not_grow_with_hundreds_of_existing_claims(tm
     for number in range(300):
         await grant(str(number), 3600.0)
     assert min([await calls_of_a_cycle() for _ in range(2)]) < 1.2 * alone
-    assert claims.outcome_counts["expired"] == 3
+    assert claims.outcomes.counts["expired"] == 3
     state.close()

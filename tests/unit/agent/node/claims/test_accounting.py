@@ -60,20 +60,20 @@ async def test_cpus_memory_and_gpus_reserved_in_the_configuration_cannot_be_clai
 async def test_gpu_and_its_mig_slices_are_never_claimed_at_the_same_time(machine_with, before, after):
     machine, lost = machine_with([before]), []
     claims = ClaimManager(None, Clock(), machine)
-    claims.on_claim_lost = lost.append
+    claims.announcer.on_claim_lost = lost.append
     await claim(claims, gpu_milli=1000)
     machine.gpus = [after]
     with pytest.raises(ClaimDenied):
         await claim(claims, "b", gpu_milli=500)
     machine.gone = {before.identity}
     assert (await claim(claims, "b", gpu_milli=500)).gpu_ids == (after.identity,)
-    assert (lost, claims.notices.receive_nowait()) == (["a"], ("n", "a"))
+    assert (lost, claims.announcer.notices.receive_nowait()) == (["a"], ("n", "a"))
 
 
 async def test_usage_is_published_only_on_significant_changes(machine_with):
     machine, told = machine_with([CARD], {"ram_mb": 64 * GIB}), []
     claims = ClaimManager(None, Clock(), machine)
-    claims.on_usage_changed = lambda usage: told.append(usage.gpus[0].foreign_mb)
+    claims.announcer.on_usage_changed = lambda usage: told.append(usage.gpus[0].foreign_mb)
     for used_mb, free_gib in [(4, 60), (900, 10), (8000, 30), (8100, 60), (8200, 60), (8300, 60), (0, 60)]:
         machine.gpus, machine.free_mb = [attrs.evolve(CARD, used_mb=used_mb)], free_gib * GIB
         claims.refresh()
@@ -83,7 +83,7 @@ async def test_usage_is_published_only_on_significant_changes(machine_with):
 async def test_node_without_gpus_or_claims_publishes_no_usage_update(machine_with):
     claims = ClaimManager(None, Clock(), machine_with(0, {"ram_mb": 64 * GIB, "cpu_count": 8}))
     claims.refresh()
-    assert claims.usage.serial == 0
+    assert claims.announcer.usage.serial == 0
 
 
 async def test_first_usage_change_is_published_at_once_and_later_changes_are_coalesced(nursery, autojump_clock):

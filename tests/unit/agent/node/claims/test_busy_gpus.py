@@ -106,7 +106,10 @@ async def test_gpu_is_published_as_idle_after_the_timeout_without_a_new_measurem
 ):
     machine, told = machine_with([WORKS]), []
     claims = ClaimManager(None, Clock(), machine)
-    claims.now, claims.on_usage_changed = trio.current_time, lambda usage: told.append(usage.gpus[0].is_computing)
+    claims.now, claims.announcer.on_usage_changed = (
+        trio.current_time,
+        lambda usage: told.append(usage.gpus[0].is_computing),
+    )
     nursery.start_soon(claims.run)
     await trio.sleep(1)
     claims.refresh()

@@ -122,7 +122,7 @@ async def test_claim_is_not_granted_if_the_disk_write_fails(claims, state, monke
 
     monkeypatch.setattr(state, "save", refuse)
     told = []
-    claims.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
+    claims.announcer.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
     with pytest.raises(StateUnusable):
         await claims.one(asked(memory_mb=7))
     assert (list(claims.ledger), told[-2:]) == ([], [7, 0])
@@ -212,7 +212,7 @@ async def test_claim_expires_once_its_renewals_stop(machine, nursery, autojump_c
     nursery.start_soon(claims.run)
     ended = trio.Event()
     await claims.one(asked(ttl=30.0, memory_mb=5))
-    claims.on_usage_changed = lambda _usage: None if claims.claimed_mb else ended.set()
+    claims.announcer.on_usage_changed = lambda _usage: None if claims.claimed_mb else ended.set()
     await trio.sleep(20)
     assert (await claims.renew("a", None)).claim_id == "a"
     await trio.sleep(20)
@@ -240,7 +240,7 @@ async def test_restored_claim_never_has_more_time_left_than_its_ttl(machine, cla
 async def test_expiry_noticed_during_a_grant_or_renewal_is_logged(claims, times):
     await claims.one(asked("a", memory_mb=100))
     told = []
-    claims.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
+    claims.announcer.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
     times.now = 60.0
     with capture_logs() as lines:
         await claims.one(asked("b", memory_mb=30))
@@ -262,7 +262,7 @@ async def test_granted_denied_released_and_expired_claims_are_counted(claims, ti
     await claims.release("nobody's")
     times.now = 10.0
     assert await claims.renew("b", None) is None
-    assert claims.outcome_counts == {"granted": 3, "denied": 1, "released": 1, "expired": 2}
+    assert claims.outcomes.counts == {"granted": 3, "denied": 1, "released": 1, "expired": 2}
 
 
 @pytest.fixture
@@ -345,7 +345,7 @@ async def test_ledger_matches_the_last_successful_response_of_overlapping_calls(
     # disk, but not be renewed for longer.
     answered = stored[0] + stored[1] + (stored[2] or (stored[0] and calls[1] == "claim"))
     assert (len(answers), list(claims.ledger)) == (answered, answers[-1:])
-    assert claims.outcome_counts["granted"] == any(stored)
+    assert claims.outcomes.counts["granted"] == any(stored)
 
 
 @pytest.mark.parametrize("was_granted", [False, True])

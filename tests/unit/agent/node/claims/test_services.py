@@ -39,7 +39,9 @@ class Box:
     def boot(self, boot_id="boot"):
         self.claims = ClaimManager(self.state, Clock(lambda: self.now, lambda: self.now, lambda: boot_id), self.machine)
         self.claims.wait_queue.services.list_workers = self._listing
-        self.claims.on_replacements_needed = lambda troubles: setattr(self, "troubles", list(troubles.values()))
+        self.claims.announcer.on_replacements_needed = lambda troubles: setattr(
+            self, "troubles", list(troubles.values())
+        )
 
     async def look(self):
         """Does what the agent does every few seconds."""
@@ -62,7 +64,7 @@ class Box:
 
     @property
     def kept(self):
-        return self.claims.usage.kept
+        return self.claims.announcer.usage.kept
 
     def request(self, gpus=1, user="ann", worker="chat", **more):
         more |= {"demand": Demand(gpu_milli=round(1000 * gpus), cpus_milli=1000), "grace_s": 30, "ttl": 1e6}

@@ -77,7 +77,7 @@ async def test_a_restart_after_any_change_finds_the_same_ledger(start, seed):
 async def test_id_of_a_released_claim_is_remembered_after_a_restart(start):
     await grant(claims := start(), *"ab")
     await claims.release("b")
-    assert "b" in start().ended_ids
+    assert "b" in start().outcomes.ended_ids
 
 
 async def test_full_ledger_snapshot_is_written_periodically_and_on_close(start, state, log, nursery, monkeypatch):
@@ -197,7 +197,7 @@ async def test_agent_without_a_state_directory_forgets_the_ttls_of_ended_claims(
         await grant(claims, claim_id)
         await claims.renew(claim_id, 60.0)
         await claims.release(claim_id)
-    assert not claims._stored_ttls
+    assert not claims._writes._stored_ttls
 
 
 async def test_a_time_limit_is_extended_only_if_that_can_be_stored(start, state, monkeypatch):
