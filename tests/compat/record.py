@@ -4,6 +4,7 @@ First add the commit to `tests/system/releases.py`. A folder is recorded once, a
 """
 
 import base64
+import json
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import installed_lines
 import scene
+import sent_files
 import stored_jobs
 from releases import python
 
@@ -25,6 +27,12 @@ from shoal.agent.daemon import parts
 
 parts.settings_of = functools.partial(parts.settings_of, reap_after=5)
 main(sys.argv[1:])
+"""
+_STOP_FIRST_SUPERVISOR = """
+import signal, sys, shoal
+
+with shoal.Client(sys.argv[1]).supervise("ledger", count=1, cpus=1, start=lambda **_: None, stop_first=True):
+    signal.pause()
 """
 
 
@@ -56,6 +64,23 @@ def record(release, agents, directory):
     shutil.copy(agent.state / "peers.json", folder / "state")
     stored_jobs.record(release, agents("worker", labels=scene.GPU_BOX).of_release(release).start().ready())
     installed_lines.record(release, agents("server", labels=scene.GPU_BOX).of_release(release).start().ready())
+    sent_files.record(release, agents("sender", labels=scene.PLAIN).of_release(release).start().ready())
+    track_a_remote_worker(release, agents, directory)
+
+
+def track_a_remote_worker(release, agents, directory):
+    """Writes the folder `stop-first`, with the claim that a supervisor on `desk` tracks on `box`."""
+    desk, box = scene.start(agents, directory, desk=(release, scene.PLAIN), box=(release, scene.PLAIN))
+    box.call("claim", {"claim_id": "old", "cpus": 1, "ttl_s": 600})
+    with stored_jobs.new_home() as home, box.client() as shoal, shoal.published("ledger", "old", "-", claim_id="old"):
+        line, written = [*python(release), "-c", _STOP_FIRST_SUPERVISOR, desk.socket], home / "shoal/stop-first"
+        with subprocess.Popen(line, env=environment(XDG_STATE_HOME=str(home))) as supervisor:
+            wait_until(
+                lambda: any(json.loads(file.read_text())[0][4] > 600 for file in written.glob("*/ledger.json")),
+                "the stored claim with its lease",
+            )
+            supervisor.kill()
+        shutil.copytree(written, scene.HERE / release / "stop-first", dirs_exist_ok=True)
 
 
 def serve_for_a_moment(release, agent):

@@ -114,12 +114,7 @@ def record(release, agent):
         _fail_as_foreign(release, agent, home)
         (home / "requeue.sh").write_text(_REQUEUE)
         shoal(release, agent, home, "submit", "--after", "6", "requeue.sh")
-        for queue in processes_of(home):
-            if "shoal-queue-watcher" in queue.info["cmdline"]:
-                queue.suspend()
-        for queue in processes_of(home):
-            if "--run-queue" in queue.info["cmdline"]:
-                queue.kill()
+        kill_queue(home)
         running = len(agent.call("claims")["claims"])
         time.sleep(10)  # A keeper measures memory only every few seconds, and job 3 must be seen to overrun its claim.
         (home / "go").touch()
@@ -128,12 +123,27 @@ def record(release, agent):
         kill_all(home)
 
         written, folder = home / "shoal" / "jobs" / agent.node_id, scene.HERE / release / "jobs"
-        with contextlib.closing(sqlite3.connect(written / "jobs.sqlite")) as store:
-            store.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # a write-ahead log has checksums, which forbid changes
+        checkpoint(written)
         shutil.rmtree(folder, ignore_errors=True)
         shutil.copytree(written, folder, ignore=shutil.ignore_patterns("queue.*", "machine", "*.lock"))
         origin = {"home": str(home), "node_id": agent.node_id, "at": int(time.time())}
         folder.with_suffix(".json").write_text(json.dumps(origin) + "\n")
+
+
+def kill_queue(home):
+    """Kills the queue, and keeps its watcher from starting another."""
+    for queue in processes_of(home):
+        if "shoal-queue-watcher" in queue.info["cmdline"]:
+            queue.suspend()
+    for queue in processes_of(home):
+        if "--run-queue" in queue.info["cmdline"]:
+            queue.kill()
+
+
+def checkpoint(store_folder):
+    """Empties the write-ahead log, whose checksums would forbid replacing the home's path."""
+    with contextlib.closing(sqlite3.connect(store_folder / "jobs.sqlite")) as store:
+        store.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
 def _fail_as_foreign(release, agent, home):
@@ -166,8 +176,12 @@ def install(release, agent, home, port):
         data = file.read_bytes().replace(origin["home"].encode(), bytes(home))
         data = data.replace(_port_field(_PORT), _port_field(port))
         copy.write_bytes(data.replace(origin["node_id"].encode(), node_id.encode()))
-    with contextlib.closing(sqlite3.connect(target / "jobs.sqlite")) as store, store:
-        # A queue removes the jobs that ended a month ago.
-        later = {"by": time.time() - origin["at"]}
+    move_times_to_now(target, origin["at"])
+
+
+def move_times_to_now(store_folder, recorded_at):
+    """A queue removes the jobs that ended a month ago."""
+    with contextlib.closing(sqlite3.connect(store_folder / "jobs.sqlite")) as store, store:
+        later = {"by": time.time() - recorded_at}
         store.execute("UPDATE jobs SET submitted_at = submitted_at + :by, ended_at = ended_at + :by", later)
         store.execute("UPDATE tasks SET ended_at = ended_at + :by", later)
