@@ -28,6 +28,7 @@ from ...placement.resources.demand import Demand
 from ...placement.wire.demands import task_with_amounts
 from ..errors import BadArgument
 from ..protocol.claim_terms import ID_BYTES, select_claim_options_for_call
+from ..protocol.work_traits import WorkTraits
 from ..queries.arguments import bad_argument_error
 from ..queries.demand_arguments import check_named_resources_exist
 from ..queries.node_maps import find_node, resolve_node_names_in_options
@@ -41,6 +42,7 @@ from ..reserving.request import ReserveRequest
 from .claim_arguments import (
     demand_from_claim_arguments,
     with_whole_flags,
+    with_work_traits,
 )
 from .registry import Request
 
@@ -60,7 +62,7 @@ def check_new_reservation(request: Request) -> None:
     if arguments["task"] is not None:
         _check_description_of_reservation(request)
     # A job queue asks only for jobs that its dry run (`check`) has accepted.
-    if "submit" in arguments.get("features", ()) and not arguments.get("check"):
+    if WorkTraits.from_arguments(arguments).is_submitted_job and not arguments.get("check"):
         return
     _check_strategy_obeys_anti_affinity(request)
     if not arguments["skip_unclear"]:
@@ -265,7 +267,7 @@ def _build_placement_options(request: Request, task: Task) -> Options:
     """Returns the scheduler options for a request to claim resources.
 
     Starts from the caller's `options`. Adds a random seed for breaking ties (unless the caller gave one), the time
-    limit, and the features that a node's release must support.
+    limit, and the traits of the work.
     """
     call_options = default_to_bin_packing(request.arguments["options"], task, request.arguments["policy"])
     if (count := call_options.options.count) != 1:
@@ -274,9 +276,5 @@ def _build_placement_options(request: Request, task: Task) -> Options:
         )
     seed = call_options.options.seed if call_options.has_seed else request.agent.next_placement_seed()
     options = resolve_node_names_in_options(request.agent.view, call_options.options)
-    features = set(request.arguments.get("features", ()))
-    is_for_job = request.arguments.get("adopt_s") or "submit" in features
-    if is_for_job:
-        options = attrs.evolve(options, job_user=request.caller.name)
     time_s = request.arguments.get("time_s") or math.inf
-    return attrs.evolve(options, seed=seed, time_s=time_s, features=tuple(sorted(features)))
+    return attrs.evolve(with_work_traits(options, request), seed=seed, time_s=time_s)

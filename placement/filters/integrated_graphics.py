@@ -84,9 +84,9 @@ def avoid_integrated_gpus_if_possible(situation: Situation, nodes: Iterable[Node
     task, load = situation.task, situation.load
     if load is None:  # the task has no use for a GPU
         return situation
-    # A task that explicitly requests GPUs gets no ban, unless it is a vLLM job. A replica of a service (`publish`) is
+    # A task that explicitly requests GPUs gets no ban, unless it is a vLLM job. A replica of a service is
     # not a job: with a ban, it could wait for ever for the GPU that another replica never releases.
-    is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
+    is_vllm_job = task.is_plain_vllm and not situation.options.is_worker
     if (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation
     if task.avoids_graphics is None:  # not decided yet

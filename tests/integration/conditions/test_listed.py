@@ -43,7 +43,7 @@ OTHER_OPTIONS = {
     "change how needs are estimated": """workload_class class literally context context_tokens without takes_turns alone
         gpu_memory_shown""",
     "are set only by shoal": """least_speed waking work user reading avoids_graphics is_plain_vllm
-        implied_terms features job_user released whole_cores whole_node""",
+        implied_terms features job_user is_worker released whole_cores whole_node""",
     "need nodes in a special state, and have their own tests": "strict time time_s generation gpu named_gpus",
     "are covered by test_refused.py": "skip_unclear",
 }

@@ -14,7 +14,7 @@ from shoal.placement.wire.requests import task_from_map
 CPU, GPU = Task(demand=Demand(cpus_milli=1000)), Task(demand=Demand(gpu_milli=1000))
 MODEL = task_from_map({"model": "qwen3:8b"})
 CARD = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24000)
-JOB, WORKER = {"job_user": "ann"}, {"features": ("publish",)}
+JOB, WORKER = {"job_user": "ann"}, {"is_worker": True}
 
 
 @pytest.fixture
