@@ -15,7 +15,15 @@ from typing import Any, NamedTuple
 
 from ....errors import ShoalError, UsageError
 from ...model.options import JobOptions
-from .sbatch_options import DEFAULT_VALUES, REFUSAL_BY_DIRECTIVE, SWITCH_LETTERS, Refusal, directive_name
+from .sbatch_options import (
+    DEFAULT_VALUES,
+    REFUSAL_BY_DIRECTIVE,
+    RESOURCE_LIST_DIRECTIVES,
+    SWITCH_LETTERS,
+    Refusal,
+    directive_name,
+    resource_refusal,
+)
 from .sbatch_values import PARSER_BY_DIRECTIVE, GpuRequest
 
 DIRECTIVE_PATTERN = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
@@ -126,6 +134,9 @@ class SbatchDirectives:
             return
         if not text and name not in _MAY_BE_EMPTY:
             raise ValueError(f"{option} has no value")
+        if name in RESOURCE_LIST_DIRECTIVES:
+            self._refuse_resources(name, re.split("[,;|]", text))
+            return
         try:
             value = PARSER_BY_DIRECTIVE[name](text)
         except ValueError as error:
@@ -133,18 +144,18 @@ class SbatchDirectives:
 
         if isinstance(value, GpuRequest):
             self.gpu_types |= dict.fromkeys(value.types, name)
-            if value.other_resources:
-                refusal = Refusal("say it with --resource or --require", ("resources", "require"))
-                self._refusals.append((name, f"--gres={','.join(value.other_resources)}", refusal))
+            self._refuse_resources(name, value.other_resources)
             value = value.number
         self.values[name] = value
+
+    def _refuse_resources(self, name: str, entries: list[str]) -> None:
+        self._refusals += ((name, f"--{name}={entry}", resource_refusal(entry)) for entry in entries if entry)
 
     def check_obeyed(self, options: JobOptions) -> None:
         """Raises UsageError for a directive that shoal cannot obey, unless one of the user's options replaces it."""
         for name, words, refusal in self._refusals:
-            if all(getattr(options, field) is None for field in refusal.replaced_by):
-                hint = f"{refusal.advice}, {'or' if refusal.replaced_by else 'and'} remove the directive"
-                self.refuse(name, f"shoal cannot obey {words}", hint)
+            if not refusal.is_replaced(options):
+                self.refuse(name, f"shoal cannot obey {words}", refusal.hint)
 
     def whole_node_directives(self, options: JobOptions) -> list[str]:
         """Returns the directives that ask for a whole node. `--cpus` or `--memory` replaces them."""

@@ -23,6 +23,8 @@ _SIGNAL_PATTERN = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5
 _DEFAULT_SIGNAL_LEAD_SECONDS = 60
 _HOST_PATTERN = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
 _ONE_THREAD_HINTS = ("nomultithread", "compute_bound", "memory_bound")
+# The generic resources that stand for a part of a GPU.
+GPU_SHARE_RESOURCES = ("shard", "mps")
 _MAX_HOSTS = 10_000
 _MAX_HOST_CHARACTERS = 255
 
@@ -167,6 +169,12 @@ def _parse_gpus(text: str) -> GpuRequest:
     return GpuRequest(count, [kind for kind, _, _ in entries if kind], [])
 
 
+def split_resource(entry: str) -> tuple[str, list[str]]:
+    """Splits an entry such as `gres/gpu:a100=2` or `matlab@db:2` into the resource's name and its further fields."""
+    name, *fields = re.split("[:=@]", re.sub("^(?:gres[/:]|license/)", "", entry))
+    return name, fields
+
+
 def _parse_generic_resources(text: str) -> GpuRequest:
     """Parses `name[:type][:count],...`."""
     gpu_count = 0
@@ -186,6 +194,8 @@ def _parse_generic_resources(text: str) -> GpuRequest:
             raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
         elif name.lower() != "none":
             other_resources.append(entry)
+            if name.lower() in GPU_SHARE_RESOURCES:
+                gpu_types += fields[:-1]
     return GpuRequest(gpu_count, gpu_types, other_resources)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from .shell import MASTER_ADDR_ADVICE
 from .steps import JobShape, lines_sure_to_call_srun, srun_problem
@@ -42,9 +42,17 @@ _COMMAND_ADVICE = {
     **dict.fromkeys(("scontrol", "squeue", "sacct", "sstat", "seff"), "remove it, or use shoal jobs"),
     "sinfo": "use shoal members",
 }
-_SLURM_COMMAND = re.compile(
-    rf"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*({"|".join(_COMMAND_ADVICE)})(?! show hostname)(?:\s|$)"""
+_COMMAND_START = r"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*"""
+_SLURM_COMMAND = re.compile(rf"{_COMMAND_START}({'|'.join(_COMMAND_ADVICE)})(?! show hostname)(?:\s|$)")
+# Matches a call of Environment Modules or Lmod, whose short form is `ml`.
+_MODULE_COMMAND = re.compile(rf"{_COMMAND_START}(module|ml)\s+[\w$\"'+-]")
+# Matches a line that defines the command, sources a file that does, or tests whether it exists.
+_MODULE_SETUP = re.compile(
+    r"\b(?:module\s*\(\)|(?:function|type|command\s+-v)\s+(?:-\w\s+)?module\b)"
+    rf"|{_COMMAND_START}(?:\.|source)\s+\S*(?i:modules|lmod)"
 )
+# Both systems set one of these variables in the shells that have the command.
+_MODULE_VARIABLES = (b"MODULESHOME", b"LMOD_CMD", b"BASH_FUNC_module%%")
 # Matches the path of a shell, Python or Perl script. The first group is the `source`, `.`, `bash` or `sh` before it.
 _SCRIPT_PATH = re.compile(
     r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?(?<![\w.~/-])([\w.~/-]+\.(?:py|sh|bash|pl))\b"
@@ -99,6 +107,19 @@ def slurm_usage_warnings_for_shell_script(
         for warning in warnings:
             first_line_by_warning.setdefault(warning, line_number)
     return first_line_by_warning
+
+
+def missing_module_warnings(text: str, variables: Mapping[bytes, bytes]) -> dict[str, int]:
+    """Returns a warning with its line number if a script calls `module`, which a job with these variables lacks."""
+    if any(name in variables for name in _MODULE_VARIABLES):
+        return {}
+    for line_number, line in _code_lines(text):
+        if _MODULE_SETUP.search(line):
+            break
+        if call := _MODULE_COMMAND.search(line):
+            advice = "install Lmod on the nodes, or activate the software in another way"
+            return {f"the job's environment has no command {call[1]}; {advice}": line_number}
+    return {}
 
 
 def _slurm_variables_exported_by_script(text: str) -> list[str]:

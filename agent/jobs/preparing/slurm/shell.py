@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from ...keeper.in_place import SLURM_PROLOGUE
 from ...model.spec import REQUEUE_MARKER_FILE
+from .srun_code import srun_option_functions
 
 if TYPE_CHECKING:
     from .sbatch import SbatchDirectives
@@ -69,6 +70,7 @@ srun() {
         shoal_relay "$@" 9<&0
     fi
     shoal_unlock
+    shoal_end_timer
     if [ $shoal_code = 0 ] && { [ -n "${shoal_stopped-}" ] || [ -e "$SHOAL_TMPDIR/stopped" ]; }; then
         shoal_code=143
         set +e
@@ -170,7 +172,7 @@ shoal_print_host() {
     while [ -n "$shoal_names" ]; do
         shoal_name=${shoal_names%%,*}
         case ${shoal_choice-}:$shoal_node in
-            :|-r:$shoal_rank|--relative:$shoal_rank|*:"$shoal_name"|*:"${shoal_name%%.*}")
+            :|--relative:$shoal_rank|*:"$shoal_name"|*:"${shoal_name%%.*}")
                 case $1 in
                     -[iI]|--ip*|--all-ip*) echo "${shoal_addresses%%,*}" ;;
                     -s|--short) echo "${shoal_name%%.*}" ;;
@@ -188,59 +190,59 @@ shoal_refuse() {
     kill -s SYS "$SHOAL_SCRIPT_PID"
     exit 2
 }
+shoal_apply_option() {
+    case $shoal_option in
+        --ntasks) shoal_tasks=$shoal_value shoal_has_size=1 ;;
+        --nodes) shoal_nodes=${shoal_value%%-*} ;;
+        --ntasks-per-node|--tasks-per-node) shoal_each=$shoal_value ;;
+        --ntasks-per-gpu) shoal_each=$((shoal_value * ${SLURM_GPUS_ON_NODE:-1})) ;;
+        --gpus) shoal_step_gpus=${shoal_value##*:} ;;
+        --gpus-per-node|--gpus-per-socket|--gpus-per-task) shoal_gpus=${shoal_value##*:} ;;
+        --gres)
+            case ,$shoal_value in *,gpu*|*,gres?gpu*)
+                shoal_value=${shoal_value#*gpu}
+                shoal_value=${shoal_value%%,*}
+                case ${shoal_value##*:} in ""|*[!0-9]*) shoal_gpus=1 ;; *) shoal_gpus=${shoal_value##*:} ;; esac ;;
+            ,none) shoal_gpus=0 ;;
+            esac ;;
+        --cpus-per-task) shoal_cpus=$shoal_value shoal_has_size=1 ;;
+        --exact|--exclusive) shoal_has_size=1 ;;
+        --overlap) shoal_overlaps=1 ;;
+        --nodelist|--relative) shoal_node=$shoal_value shoal_choice=$shoal_option ;;
+        --exclude|--nodefile)
+            [ "$SLURM_NNODES" = 1 ] || [ -z "$shoal_value" ] ||
+                shoal_refuse "each copy runs this script, so srun $shoal_option cannot choose a node" ;;
+        --jobid) [ "$shoal_value" = "$SLURM_JOB_ID" ] || shoal_refuse "srun --jobid cannot enter another job" ;;
+        --chdir) cd "$shoal_value" || exit ;;
+        --input) shoal_name_file "$shoal_value"; shoal_input=$shoal_file ;;
+        --output) shoal_name_file "$shoal_value"; shoal_output=$shoal_file ;;
+        --error) shoal_name_file "$shoal_value"; shoal_error=$shoal_file ;;
+        --open-mode)
+            case $shoal_value in [AaTt]*) ;; *) shoal_refuse "srun --open-mode: expected append or truncate" ;; esac
+            shoal_open_mode=$shoal_value ;;
+        --export) shoal_export_assignments "$shoal_value" ;;
+        --task-prolog) shoal_prolog=$shoal_value ;;
+        --time) shoal_parse_time "$shoal_value" ;;
+    esac
+}
 shoal_step() {
     shoal_gpus=$shoal_task_gpus shoal_step_gpus= shoal_node= shoal_has_size=
     shoal_cpus=${SLURM_CPUS_PER_TASK:-1} shoal_overlaps=${SHOAL_STEP-}
+    shoal_input= shoal_output= shoal_open_mode= shoal_step_number= shoal_prolog= shoal_seconds=0
+    unset shoal_error
     while :; do
-        shoal_option=${1-} shoal_value=
-        case $shoal_option in
-            --) shift; break ;;
-            --*=*) shoal_option=${1%%=*} shoal_value=${1#*=} ;;
-            @SWITCHES@) ;;
-            --*|-?) [ $# -gt 1 ] || shoal_refuse "srun $1 needs a value"; shoal_value=$2; shift ;;
-            -?*) shoal_value=${1#-?}; shoal_option=${1%"$shoal_value"} ;;
-            *) break ;;
-        esac
-        shift
-        case $shoal_option in
-            -n|--ntasks) shoal_tasks=$shoal_value shoal_has_size=1 ;;
-            -N|--nodes) shoal_nodes=${shoal_value%%-*} ;;
-            --ntasks-per-n*|--task|--tasks*) shoal_each=$shoal_value ;;
-            -G|--gpus) shoal_step_gpus=${shoal_value##*:} ;;
-            --gpus-per-*) shoal_gpus=${shoal_value##*:} ;;
-            --gres)
-                case ,$shoal_value in *,gpu*|*,gres?gpu*)
-                    shoal_value=${shoal_value#*gpu}
-                    shoal_value=${shoal_value%%,*}
-                    case ${shoal_value##*:} in ""|*[!0-9]*) shoal_gpus=1 ;; *) shoal_gpus=${shoal_value##*:} ;; esac ;;
-                ,none) shoal_gpus=0 ;;
-                esac ;;
-            -c|--cpus-per-task) shoal_cpus=$shoal_value shoal_has_size=1 ;;
-            --exact|--exclusive) shoal_has_size=1 ;;
-            --overlap) shoal_overlaps=1 ;;
-            -w|--nodelist|-r|--relative) shoal_node=$shoal_value shoal_choice=$shoal_option ;;
-            -D|--chdir) cd "$shoal_value" || exit ;;
-            -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" || exit ;;
-            -o|--output|-e|--error)
-                case $shoal_option:$shoal_value in
-                    *%*) echo "shoal: srun writes into the job's log, not into $shoal_value" >&2 ;;
-                    -o:*|--output:*) exec >"$shoal_value" || exit ;;
-                    *) exec 2>"$shoal_value" || exit ;;
-                esac ;;
-            --export)
-                shoal_value=$shoal_value,
-                while [ -n "$shoal_value" ]; do
-                    case ${shoal_value%%,*} in *=*) export "${shoal_value%%,*}" ;; esac
-                    shoal_value=${shoal_value#*,}
-                done ;;
-            @REFUSED@) shoal_refuse "shoal has no srun $shoal_option" ;;
-        esac
+        case ${1-} in --) shift; break ;; -?*) ;; *) break ;; esac
+        shoal_read_option "$@"
+        shift $shoal_used
+        [ -z "$shoal_joined" ] || set -- "$shoal_joined" "$@"
+        shoal_apply_option
     done
     [ $# -gt 0 ] || shoal_refuse "srun got no command"
     shoal_tasks=${shoal_tasks:-$((shoal_each * shoal_nodes))}
     [ "$shoal_tasks" -le "$SLURM_NNODES" ] || shoal_refuse "srun would start $shoal_tasks tasks of $1; @SEVERAL@"
     if [ "$SLURM_NNODES" != 1 ]; then
         if [ "${1##*/}" = hostname ] && { [ -n "$shoal_node" ] || [ "$shoal_tasks" = 1 ]; }; then
+            shoal_redirect
             shoal_print_host "${2-}"
             exit
         fi
@@ -249,6 +251,9 @@ shoal_step() {
     [ -z "$shoal_step_gpus" ] || shoal_gpus=$(((shoal_step_gpus + shoal_tasks - 1) / shoal_tasks))
     [ -z "$shoal_job_gpus" ] || [ "$shoal_job_gpus" = "@SELECTED_GPUS@" ] || shoal_gpus=0
     [ -n "$shoal_overlaps" ] || shoal_wait_for_share
+    shoal_redirect
+    [ -z "$shoal_prolog" ] || shoal_run_task_prolog "$shoal_prolog"
+    [ $shoal_seconds = 0 ] || shoal_start_timer
     export SHOAL_STEP=1
     exec "$@"
 }
@@ -269,14 +274,6 @@ scontrol() {
     return 127
 }
 """
-# A shell `case` pattern for the options of srun that do not take the next word as their value.
-SRUN_SWITCHES = (
-    "--bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit|--label|"
-    "--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate|--pty|--quiet|"
-    "--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11|-[EHIKOQXZklsuv]*"
-)
-# Options of srun that shoal refuses, because ignoring them would run something else. `--environment` names a container.
-UNSUPPORTED_SRUN_OPTIONS = "--multi-prog|--container|--container-image|--environment"
 # A shell expression for the GPUs that programs see, whichever their vendor. The mask 9999 hides all GPUs of Intel.
 _SELECTED_GPUS = "${CUDA_VISIBLE_DEVICES:-${ROCR_VISIBLE_DEVICES:-${ZE_AFFINITY_MASK-}}}"
 _NO_INTEL_GPU = 9999
@@ -309,13 +306,12 @@ def slurm_emulation_shell_code(variables: Mapping[str, str], directives: SbatchD
     assignments += f" shoal_each={tasks} shoal_task_gpus={task_gpus} shoal_job_gpus={_SELECTED_GPUS}\n"
     assignments += f'[ "$shoal_job_gpus" != {_NO_INTEL_GPU} ] || shoal_job_gpus='
     texts = {
-        "SWITCHES": SRUN_SWITCHES,
-        "REFUSED": UNSUPPORTED_SRUN_OPTIONS,
         "SEVERAL": SEVERAL_TASKS_ADVICE,
         "SELECTED_GPUS": _SELECTED_GPUS,
         "REQUEUED": REQUEUE_MARKER_FILE,
     }
-    return _SHELL_SETUP_CODE + assignments + re.sub("@([A-Z_]+)@", lambda name: texts[name[1]], _SHELL_FUNCTIONS)
+    functions = re.sub("@([A-Z_]+)@", lambda name: texts[name[1]], _SHELL_FUNCTIONS)
+    return _SHELL_SETUP_CODE + assignments + functions + srun_option_functions()
 
 
 def slurm_job_variables(

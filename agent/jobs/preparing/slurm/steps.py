@@ -7,27 +7,25 @@ sure to reach, which `submit` refuses, from any other, which gets a warning.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from .shell import MASTER_ADDR_ADVICE, SEVERAL_TASKS_ADVICE, SRUN_SWITCHES, UNSUPPORTED_SRUN_OPTIONS
+from .shell import MASTER_ADDR_ADVICE, SEVERAL_TASKS_ADVICE
+from .srun_options import UNKNOWN_OPTION_ADVICE, Treatment, Value, find_srun_option
 
 # Matches `srun` after a path or a wrapper such as `timeout`. Those run a program, and cannot call a shell function.
 _WRAPPED_SRUN = re.compile(
     r"(/(?:s?bin/time|(?=srun))|\b(?:timeout|nohup|env|exec|command(?! -[vV])|nice|stdbuf|setsid|xargs|parallel|taskset"
     r"|sh -c)\s)[^;&|]*?srun\s"
 )
-# The regular expression for srun's options that take no value.
-_SWITCH = SRUN_SWITCHES.replace("*", r"\S*")
-# Matches `srun`, and captures all its options with their values, and then its command.
-_SRUN_CALL = re.compile(
-    rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)\s*([^\s;&|)`]*)"
-)
-_UNSUPPORTED_OPTION = re.compile(rf"\s({UNSUPPORTED_SRUN_OPTIONS})(?![\w-])")
-_NODE_CHOICE_OPTION = re.compile(r"\s(-w|--nodelist|-r|--relative)")
-_TASKS_OPTION = re.compile(r"\s(?:-n\s*|--ntasks[=\s]+)(\S+)")
-_NODES_OPTION = re.compile(r"\s(?:-N\s*|--nodes[=\s]+)([^\s-]+)")
-_TASKS_PER_NODE_OPTION = re.compile(r"\s(?:--ntasks-per-n\w*|--task[\w-]*(?<!log))[=\s]+(\S+)")
+_SRUN = re.compile(r"(?<![\w.$-])srun(?=\s)")
+# Matches the next word of a command, with any quoted text and substitutions in it.
+_NEXT_WORD = re.compile(r"""\s+((?:\$\((?:[^()]|\([^()]*\))*\)|`[^`]*`|"[^"]*"|'[^']*'|\\.|[^\s;&|()`"'])++)""")
+# Splits a word such as `--time=30` or `-t30` into the option and the rest. It matches no option made of a variable.
+_OPTION = re.compile(r"(--\w[\w-]*(?==|$)|-[A-Za-z])(.*)")
+_NODE_CHOICE_OPTIONS = ("--nodelist", "--relative", "--exclude", "--nodefile")
+_VARIABLE = re.compile(r'"?\$\{?(\w+|[@*])(?:\[[@*]\])?\}?"?')
 _JOB_TASKS_VARIABLE = re.compile(r"\$\{?SLURM_(?:NTASKS|NPROCS)\}?")
 
 # Matches a line whose first command is `srun`, also behind assignments, `x=$(` or a wrapper.
@@ -48,12 +46,51 @@ _EARLY_END = re.compile(r"\b(?:exit|return)\b(?!\s+[1-9])|\bexec\s+(?![0-9]*[<>&
 
 
 class JobShape(NamedTuple):
-    """The script's `--ntasks` (None if it has none), its nodes and tasks on each, and the job's number of copies."""
+    """The script's `--ntasks` (None if it has none), its nodes, the tasks and GPUs on each, and the job's copies."""
 
     tasks: int | None
     nodes: int
     tasks_per_node: int
+    gpus: int
     copies: int
+
+
+class _SrunCall(NamedTuple):
+    """The values of a call's options by their long names, and the first word after them.
+
+    `refusal` has the problem and the advice, if the call has an option that shoal refuses.
+    """
+
+    options: dict[str, str]
+    command: str
+    refusal: tuple[str, str] | None = None
+
+
+def _read_srun_call(line: str) -> _SrunCall | None:
+    """Reads the first `srun` of a line, as the job's shell function will. Returns None if there is none."""
+    if (srun := _SRUN.search(line)) is None:
+        return None
+    words: deque[str] = deque()
+    position = srun.end()
+    while word := _NEXT_WORD.match(line, position):
+        words.append(word[1])
+        position = word.end()
+
+    options: dict[str, str] = {}
+    while words and (parts := _OPTION.fullmatch(words[0].strip("\"'"))):
+        words.popleft()
+        spelling, rest = parts.groups()
+        option = find_srun_option(spelling)
+        if option is None:
+            return _SrunCall(options, "", (f"shoal has no srun {spelling}", UNKNOWN_OPTION_ADVICE))
+        if option.treatment is Treatment.REFUSED:
+            return _SrunCall(options, "", (f"shoal has no srun {option.name}", option.advice))
+        if option.value is Value.REQUIRED and not rest and words:
+            rest = words.popleft()
+        elif option.value is Value.NONE and rest and spelling == option.letter:  # joined letters, as in `-lN2`
+            words.appendleft(f"-{rest}")
+        options[option.name] = rest.removeprefix("=").strip("\"'")
+    return _SrunCall(options, words[0] if words else "")
 
 
 def srun_problem(line: str, job: JobShape) -> tuple[str, str] | None:
@@ -61,38 +98,40 @@ def srun_problem(line: str, job: JobShape) -> tuple[str, str] | None:
     if wrapped := _WRAPPED_SRUN.search(line):
         wrapper = "a path" if wrapped[1] == "/" else wrapped[1].strip()
         return f"srun is a function of the shell, and is not found behind {wrapper}", "leave srun out"
-    if (call := _SRUN_CALL.search(line)) is None:
+    if (call := _read_srun_call(line)) is None:
         return None
-    options, command = call.groups()
-    if unsupported := _UNSUPPORTED_OPTION.search(options):
-        return f"shoal has no srun {unsupported[1]}", "start the program or container in the script"
-    if _count_tasks(options, job) > job.copies:
+    if call.refusal:
+        return call.refusal
+    if _count_tasks(call.options, job) > job.copies:
         return "srun of several tasks would fail the job", SEVERAL_TASKS_ADVICE
-    if job.copies > 1 and (choice := _NODE_CHOICE_OPTION.search(options)) and command.split("/")[-1] != "hostname":
-        return f"each copy runs this script, so srun {choice[1]} cannot choose a node", MASTER_ADDR_ADVICE
+    choices = [name for name in _NODE_CHOICE_OPTIONS if call.options.get(name)]
+    if job.copies > 1 and choices and call.command.split("/")[-1] != "hostname":
+        return f"each copy runs this script, so srun {choices[0]} cannot choose a node", MASTER_ADDR_ADVICE
     return None
 
 
 def _may_get_more_options(line: str, program_variables: Collection[str]) -> bool:
     """Returns True if `srun` is followed by a variable that may expand to further options, such as `$SRUN_ARGS`."""
-    call = _SRUN_CALL.search(line)
-    variable = call and re.fullmatch(r'"?\$\{?(\w+|[@*])(?:\[[@*]\])?\}?"?', call[2])
-    return bool(variable) and variable[1] not in program_variables
+    call = _read_srun_call(line)
+    variable = _VARIABLE.fullmatch(call.command) if call else None
+    return variable is not None and variable[1] not in program_variables
 
 
-def _count_tasks(options: str, job: JobShape) -> int:
+def _count_tasks(options: Mapping[str, str], job: JobShape) -> int:
     """Returns how many tasks `srun` starts with these options, or 0 if that depends on a variable."""
 
-    def number(option: re.Pattern[str], default: int) -> int:
-        if not (given := option.findall(options)):
+    def number(name: str, default: int) -> int:
+        if name not in options:
             return default
-        text = given[-1].strip("\"'")
-        if _JOB_TASKS_VARIABLE.fullmatch(text):
+        if _JOB_TASKS_VARIABLE.fullmatch(options[name]):
             return job.tasks_per_node * job.copies
-        return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
+        least = options[name].partition("-")[0]
+        return int(least) if re.fullmatch("[0-9]{1,9}", least) else 0
 
-    by_nodes = number(_NODES_OPTION, job.nodes) * number(_TASKS_PER_NODE_OPTION, job.tasks_per_node)
-    return number(_TASKS_OPTION, job.tasks or by_nodes)
+    tasks_per_node = number("--ntasks-per-node", number("--tasks-per-node", job.tasks_per_node))
+    if "--ntasks-per-gpu" in options:
+        tasks_per_node = number("--ntasks-per-gpu", 1) * max(1, job.gpus)
+    return number("--ntasks", job.tasks or number("--nodes", job.nodes) * tasks_per_node)
 
 
 def lines_sure_to_call_srun(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:

@@ -223,6 +223,7 @@ def test_bookkeeping_and_the_options_of_plugins_are_ignored(read):
         ("-L matlab:1", "--licenses", "--resource matlab=1"),
         ("--gres=gpu:1,scratch:10G", "scratch:10G", "--resource scratch=10"),
         ("--tres-per-task=gres/gpu:1", "--tres-per-task", "--gpus 1"),
+        ("-F hosts", "--nodefile", "--on gpu01"),
         ("--gres=gpu:h100:1", "h100", "--require gpu_name=*A100*"),
         ("--gres=gpu:h100:1", "h100", "--gpus 0"),
         ("-G a100:3,3090:1", "a100, 3090", "--require gpu[model=a100]"),
@@ -238,6 +239,52 @@ def test_directive_that_cannot_be_obeyed_is_refused_unless_a_flag_replaces_it(re
         read(script("-t 5", line))
     assert named in refusal.value.message
     assert read(script("-t 5", line), *flags.split())[2] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "other_flags", "hinted"),
+    [
+        ("-G 1 --gres=gpumem:40g", "--require fast --gpus 1 --resource a=1", "--gpu-memory 40G"),
+        ("--gres=shard:1", "--require fast --resource shard=1", "--gpus 0.25"),
+        ("--gres=mps:25", "--require fast", "--gpu-memory 6GiB"),
+        ("--gres=scratch:10G", "--require fast --resource matlab=1", "--resource scratch="),
+        ("-L matlab@db:1,ansys", "--resource matlab=1", "--resource ansys="),
+        ("--tres-per-task=cpu=2,gres/gpu=1", "--cpus 2", "--gpus"),
+    ],
+)
+def test_only_the_flag_that_the_hint_names_replaces_a_resource(read, line, other_flags, hinted):
+    with pytest.raises(UsageError, match="shoal cannot obey") as refusal:
+        read(script(line), *other_flags.split())
+    assert hinted in refusal.value.hint
+    flag, _, value = hinted.replace("=", "=1").partition(" ")
+    assert read(script(line), *other_flags.split(), flag, value or "1")[2] == []
+
+
+def test_share_of_a_gpu_keeps_its_type(read):
+    assert read(script("--gres=shard:a100:1"), "--gpus", "0.25")[0].require == "gpu[model in (a100)]"
+
+
+def test_requirement_does_not_drop_a_choice_of_nodes_in_silence(read):
+    with pytest.raises(UsageError, match="--nodefile"):
+        read(script("-F hosts"), "--require", "fast")
+    assert "names elsewhere" in read(script("-w elsewhere"), "--require", "fast")[2][0]
+
+
+@pytest.mark.parametrize(
+    ("body", "variables", "line"),
+    [
+        ("set -e\nmodule load python/3.11\nmodule list", {}, 4),
+        ("cd data && ml cuda", {}, 3),
+        ("module load cuda", {b"LMOD_CMD": b"/opt/lmod"}, None),
+        (". /etc/profile.d/modules.sh\nmodule load cuda", {}, None),
+        ("command -v module && module load cuda", {}, None),
+        ("python -m module load; echo module load # module load", {}, None),
+    ],
+)
+def test_module_gets_a_warning_unless_the_job_may_have_it(body, variables, line):
+    job_script = JobScript("job.sh", script("-c 1") + body)
+    job_script.add_script_to_job(BatchJob(spec=JobSpec(directory=b"/", variables=variables, request={})), None)
+    assert [int(warning.split()[1]) for warning in job_script.warnings] == ([line] if line else [])
 
 
 @pytest.mark.parametrize("line", ["--hold", "-H", "--test-only", "--begin=16:00", "--container=/image", "-i data"])
@@ -356,6 +403,7 @@ def test_non_shell_script_that_uses_slurm_gets_a_warning(read):
         ("EXE=./train\nsrun $EXE", "several tasks"),
         ("cat <<END\nsrun a\nEND\nloss=$(srun train)", "several tasks"),
         ("srun -n1 --environment=image train", "no srun --environment"),
+        ('srun -n1 -J "a b" -o $(date +%F).log --epilog=tidy train', "no srun --epilog"),
         ("timeout 1h srun -n1 train", "behind timeout"),
         ("exec srun -n1 train", "behind exec"),
         ("/usr/bin/srun -n1 train", "behind a path"),

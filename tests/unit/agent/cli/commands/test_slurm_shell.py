@@ -1,6 +1,7 @@
 """Real shells run the copy of a Slurm script, as a keeper would start it."""
 
 import os
+import re
 import shutil
 import subprocess
 
@@ -8,10 +9,15 @@ import pytest
 from shoal.agent.cli.commands.jobs.options import build_job_options, parse_job_command_line
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.model.spec import REQUEUE_MARKER_FILE, JobSpec
+from shoal.agent.jobs.preparing.slurm.sbatch import SbatchDirectives
 from shoal.agent.jobs.preparing.slurm.script import load_job_script
+from shoal.agent.jobs.preparing.slurm.shell import slurm_emulation_shell_code
+from shoal.agent.jobs.preparing.slurm.srun_options import SRUN_OPTIONS, Treatment, Value
+from shoal.agent.jobs.preparing.slurm.steps import JobShape, srun_problem
 from shoal.agent.jobs.queue.batch import BatchJob
 
 NUMBER = {b"SHOAL_JOB_NUMBER": b"123456700"}
+ONE_TASK = JobShape(tasks=None, nodes=1, tasks_per_node=1, gpus=2, copies=1)
 
 
 @pytest.fixture(params=["bash", "dash", "zsh"])
@@ -271,3 +277,118 @@ def test_waiting_step_that_is_terminated_starts_neither_its_command_nor_the_next
         { set +e; srun --exact echo first; srun echo second; } & read -r _ <waits
         kill $!; wait $! || echo $?; echo >end; wait"""
     assert run("-c 1", body)[1] == ["143"]
+
+
+BOTH = "sh -c 'echo out; echo err >&2'"
+
+
+@pytest.mark.parametrize(
+    ("options", "in_file", "in_log"),
+    [
+        ("-o f", "out err", ""),
+        ("-o f -e ./f", "out err", ""),
+        ("-e f", "err", "out"),
+        ("-o f -e all", "out", "err"),
+        ("-o none -e f", "err", ""),
+        ("-o 0", "earlier", "out err"),
+        ("--open-mode=append -o f", "earlier out err", ""),
+        ("-uof --open a", "earlier out err", ""),
+    ],
+)
+def test_srun_writes_its_files_as_slurm_does(run, tmp_path, options, in_file, in_log):
+    code, lines, err = run("-c 1", f"echo earlier >f; srun {options} {BOTH}")
+    assert (code, (tmp_path / "f").read_text().split(), lines + err.split()) == (0, in_file.split(), in_log.split())
+
+
+def test_srun_replaces_the_patterns_in_the_names_of_its_files(run, tmp_path):
+    body = """srun -o logs/%x-%A_%3a.%s -e logs/%J true; srun -o logs/%N.%t.%s%% true; srun -o 'logs/\\%j' true
+        echo data >in.8; srun -i in.%a cat; srun -i none cat"""
+    assert run("-J train", body, [8], task=8) == (0, ["data"], "")
+    names = {path.name for path in (tmp_path / "logs").iterdir()}
+    assert names == {"train-123456700_008.0", "123456709.0", "alpha.0.1%", "%j"}
+
+
+def test_task_prolog_sets_the_variables_of_its_step_only(run, tmp_path):
+    (tmp_path / "setup").write_text("#!/bin/sh\necho 'export DATA=a $b'; echo unset OLD; echo print hello; echo noise")
+    (tmp_path / "setup").chmod(0o755)
+    body = """srun --task-prolog=./setup sh -c 'echo "$DATA${OLD-}"; cat'; echo ${DATA-$OLD}
+        srun --task-prolog=false echo ran"""
+    assert run("-c 1", body, OLD="old") == (1, ["hello", "a $b", "in", "old"], "")
+
+
+@pytest.fixture
+def quick_clock(tmp_path):
+    """Returns a PATH whose `sleep` shortens the pauses of a step's timer. Its limit expires once `ready` exists."""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/sleep").write_text(f"""#!/bin/sh
+        case $1 in 1|0.*) exec /bin/sleep 0.01 ;; esac
+        cd {tmp_path}; echo $1 >>limits; until [ -e ready ]; do /bin/sleep 0.02; done""")
+    (tmp_path / "bin/sleep").chmod(0o755)
+    return f"{tmp_path}/bin:{os.defpath}"
+
+
+@pytest.mark.parametrize(("trap", "code"), [(":", "143"), ("trap exit\\ 0 TERM", "143"), ('trap "" TERM', "137")])
+def test_step_and_its_children_are_stopped_at_its_time_limit_and_never_succeed(run, quick_clock, trap, code):
+    step = f"sh -c '{trap}; /bin/sleep 300 & : >ready; wait; echo outlived'"
+    result, lines, err = run("-c 1", f"srun -t 1 {step} || echo $?", PATH=quick_clock)
+    assert (result, lines[-1], "srun --time" in err) == (0, code, True)
+
+
+def test_time_limit_is_read_as_by_slurm_and_its_timer_ends_with_the_step(run, tmp_path, quick_clock):
+    minutes = {"5": 5, "08:01": 9, "1:00:00": 60, "1-02": 1560, "0-0:09": 9, "2-00:00:30": 2881}
+    step = "sh -c 'until [ -s limits ]; do /bin/sleep 0.02; done; cat limits; rm limits'"
+    body = f"""for time in {" ".join(minutes)}; do srun --time $time {step}; done; srun -t0 true; srun -t UNLIMITED true
+        ! grep -ls "$SHOAL_TMPDIR/expire[d]" /proc/[0-9]*/cmdline"""
+    assert run("-c 1", body, PATH=quick_clock) == (0, [str(60 * each) for each in minutes.values()], "")
+    assert not (tmp_path / "limits").exists()
+
+
+def spellings(option):
+    """Returns the ways to write an option, each with a value if it takes one."""
+    name, letter = option.name, option.letter
+    long, short = {
+        Value.NONE: ([name], [letter, f"{letter}u"]),
+        Value.OPTIONAL: ([name, f"{name}=1"], [letter, f"{letter}1"]),
+        Value.REQUIRED: ([f"{name} 1", f"{name}=1"], [f"{letter} 1", f"-u{letter[1:]}1"]),
+    }[option.value]
+    return long + short if letter else long
+
+
+def test_no_harmless_option_takes_a_word_of_the_command(run):
+    harmless = [option for option in SRUN_OPTIONS if option.treatment is Treatment.HARMLESS]
+    calls = [" ".join(spellings(option)[form % len(spellings(option))] for option in harmless) for form in range(4)]
+    # An option that swallowed the `-n` after it would make `1` the command.
+    calls = [re.sub(r"(?<=\S) (?=-)", " -n 1 ", call) for call in calls]
+    assert [srun_problem(f"srun {call} echo ran", ONE_TASK) for call in calls] == [None] * 4
+    assert run("-c 1", "\n".join(f"srun {call} echo ran" for call in calls)) == (0, ["ran"] * 4, "")
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ("--wait-for-children", "no srun --wait-for-children"),
+        ("--epi x", "no srun --epilog"),
+        ("-uV", "no srun --version"),
+        ("--site-switch", "no srun --site-switch"),
+        ("--gpus-per 1", "no srun --gpus-per"),
+        ("-Y", "no srun -Y"),
+        ("-ln2", "tasks"),
+        ("--ntasks-per-gpu=1", "tasks"),
+    ],
+)
+def test_submit_and_the_shell_refuse_the_same_options(run, options, cause):
+    code, lines, err = run("-G 2", f"srun {options} echo ran")
+    assert (code, lines, cause in err) == (2, [], True)
+    assert cause in srun_problem(f"srun {options} echo ran", ONE_TASK)[0]
+
+
+@pytest.mark.parametrize("option", ["--time=2h", "--open-mode=new", "-o %b", "--jobid 5"])
+def test_value_that_cannot_be_obeyed_fails_the_job(run, option):
+    assert run("-c 1", f"srun --jobid $SLURM_JOB_ID echo own; srun {option} echo ran")[:2] == (2, ["own"])
+
+
+def test_shell_has_code_for_exactly_the_obeyed_options():
+    code = slurm_emulation_shell_code({}, SbatchDirectives("", "job.sh"), 0)
+    cases = code.partition("shoal_apply_option() {")[2].partition("\n}")[0]
+    obeyed = {option.name for option in SRUN_OPTIONS if option.treatment is Treatment.OBEYED}
+    assert set(re.findall(r"--[a-z-]+(?=[|)])", cases)) == obeyed
