@@ -60,7 +60,10 @@ class LocalCopy:
         self._node = launch.node_name
         self._claim_id = launch.claim["claim_id"]
         self._was_killed = False
-        self._keeper = KeeperProcess(launch, terms, inherited, hooks)
+        loop = None
+        if launch.entry_id:
+            from ..keeper.entering import EnteringLoop as loop  # noqa: N813 - few commands need this module
+        self._keeper = KeeperProcess(launch, terms, inherited, hooks, loop)
         start_daemon_thread(lambda: self._forward_keeper_reports(inbox))
 
     def _forward_keeper_reports(self, inbox: EventQueue) -> None:

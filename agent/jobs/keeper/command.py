@@ -15,7 +15,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NoReturn
 
 from ...protocol import claim_marks
@@ -86,10 +86,13 @@ class RunningCommand:
         """The highest peak resident size among the child processes that have been reaped."""
         self.wall_ms: int = 0
         """The run time of the command's first process. It is set when that process exits."""
-        self.containers: JobContainers = JobContainers(launch.claim["claim_id"], launch.arguments, environment)
+        # An entered command has a label of its own, or stopping it would kill the job's container.
+        label = launch.claim["claim_id"] + launch.entry_id
+        self.containers: JobContainers = JobContainers(label, launch.arguments, environment)
         self.pipes: OutputPipeGuard = OutputPipeGuard()
         self._caller_group, self._wants_terminal = terminal_use
         self._has_children = True
+        self._reaped_cpu_s = 0.0
         self._claim_id: str = launch.claim["claim_id"]
         self._last_process_table: processes.ProcessTable = {}
         """The result of the latest search for the command's processes."""
@@ -175,6 +178,11 @@ class RunningCommand:
         self._activity = self._activity or CpuActivity(now, cpu_s)
         return self._activity.update_idle_time(now, cpu_s)
 
+    def mean_cpus(self, living_pids: Iterable[int]) -> float:
+        """Returns how many CPUs the command has used on average, counting those processes that are named or reaped."""
+        cpu_s = self._reaped_cpu_s + sum(map(processes.cpu_seconds_with_reaped_children, living_pids))
+        return round(cpu_s / (time.monotonic() - self._started_at), 2)
+
     def reap_children(self) -> Iterator[CopySuspended]:
         """Reaps the child processes that have exited, without blocking, and records the command's exit code.
 
@@ -194,6 +202,8 @@ class RunningCommand:
                 continue
             # The command starts as a fork of this process, so its measured peak is never below this process's size.
             self.peak_mb = max(self.peak_mb, usage.ru_maxrss // _RSS_UNITS_PER_MB)
+            if not os.WIFSTOPPED(status):
+                self._reaped_cpu_s += usage.ru_utime + usage.ru_stime
             if pid == self._pid and os.WIFSTOPPED(status):
                 yield from self._handle_suspension(signal.Signals(os.WSTOPSIG(status)))
             elif pid == self._pid:

@@ -11,6 +11,7 @@ from typing import Any
 
 from ...errors import Refused, ShoalError
 from .plain import JobMessage, PlainValue
+from .use import gpu_overuse_warning
 
 # The causes for which shoal ends a command. Each is also the final state of a task that was ended for that cause.
 TIMEOUT, CANCELLED, LOST, FAILED = "timeout", "cancelled", "lost", "failed"
@@ -106,6 +107,13 @@ class CopySuspended(JobMessage, kind="stopped"):
     whole_job: bool
 
 
+class ProcessUse(JobMessage, kind="use"):
+    """What the processes of a running command have used so far. None means unknown."""
+
+    peak_memory_mb: int | None = None
+    cpus_used: float | None = None
+
+
 class CopyEnded(JobMessage, kind="ended"):
     """Reports that a job's command has ended: all of its processes have exited, or it could not be started.
 
@@ -129,6 +137,12 @@ class CopyEnded(JobMessage, kind="ended"):
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None
+    gpu_overuse_mb: int = 0
+    """The most GPU memory that the command's own processes used beyond its share."""
+    cpus_used: float | None = None
+    gpu_use_percent: int | None = None
+    gpu_shortage: str = ""
+    """Says who held the memory of the command's share when it failed."""
     time_s: float | None = None
     """The time limit in seconds, including any extensions."""
     strayed: str = ""
@@ -152,11 +166,7 @@ class CopyEnded(JobMessage, kind="ended"):
 
     def gpu_overuse_warning(self, claimed_mb: int) -> str:
         """Returns a warning if the command used an unassigned GPU, or more GPU memory than it claimed; else ""."""
-        if self.strayed:
-            return self.strayed
-        if not 0 < claimed_mb < (self.peak_gpu_mb or 0):
-            return ""
-        return f"the job took {self.peak_gpu_mb}MiB of a GPU, but had claimed {claimed_mb}MiB; raise --gpu-memory"
+        return self.strayed or gpu_overuse_warning(claimed_mb, self.gpu_overuse_mb)
 
 
 def unclaimed_gpu_use_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:

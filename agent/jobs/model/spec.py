@@ -192,7 +192,7 @@ class JobSpec(PlainValue):
         if self.request.get("whole_node"):
             assigned |= _slurm_amount_variables(claim)
         claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
-        claim_fields["memory_mb"] = claim.get("memory_mb", 0)
+        claim_fields |= {name: claim.get(name, 0) for name in ("memory_mb", "gpu_memory_mb", "gpu_share")}
         return CopyLaunch(
             arguments=self.arguments,
             directory=self.directory,
@@ -208,6 +208,8 @@ class CopyLaunch(PlainValue):
 
     `assigned` holds the environment variables that shoal sets. `socket` is the API socket of the agent that granted the
     claim. `awaits_files` is True if `directory` is filled only after the keeper has reported that it is ready.
+
+    With an `entry_id`, the command enters the job that already runs under the claim. The id is unique to the command.
     """
 
     arguments: Sequence[bytes]
@@ -217,6 +219,7 @@ class CopyLaunch(PlainValue):
     handover: str
     socket: str
     awaits_files: bool = False
+    entry_id: str = ""
 
     @property
     def node_name(self) -> str:

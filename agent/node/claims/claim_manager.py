@@ -455,6 +455,16 @@ class ClaimManager:
         measurement = NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share)
         self._recompute_and_gossip_resource_usage(measurement, now, requesting_ticket_key)
 
+    def sample_gpu_use(self) -> None:
+        """Counts a new measurement of the GPUs towards each claim's use, and tells who has outgrown a share."""
+        if not self.ledger.claims_by_gpu:
+            return
+        accounting = self.accounting
+        for claim in accounting.gpu_use.sample(
+            accounting.measurement.devices, accounting.attribution.owners, self.now()
+        ):
+            self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
+
     def _end_expired_or_lost_claims(self, now: float) -> bool:
         """Ends the claims that have expired or whose GPU has disappeared. Returns True if any claim has changed."""
         ledger = self.ledger

@@ -8,7 +8,7 @@ from ..gpus import GpuDevice
 from .claim import Claim
 
 # A GPU counts as idle while its utilisation is below this percentage. Drawing a desktop takes a few percent.
-_IDLE_BELOW_PERCENT = 5
+IDLE_BELOW_PERCENT = 5
 
 
 class GpuIdleTracker:
@@ -21,7 +21,7 @@ class GpuIdleTracker:
         self._idle_since = {
             device.identity: self._idle_since.get(device.identity, now)
             for device in devices
-            if device.condition.utilisation is not None and device.condition.utilisation < _IDLE_BELOW_PERCENT
+            if device.condition.utilisation is not None and device.condition.utilisation < IDLE_BELOW_PERCENT
         }
 
     def claimed_idle_seconds(self, device: GpuDevice, claims: Iterable[Claim], now: float) -> float | None:

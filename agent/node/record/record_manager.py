@@ -92,7 +92,12 @@ class NodeRecordManager:
         self._detection_lock = trio.Lock()
         self._hooks_were_skipped = False
         """True if the operator's hook programs were too slow to run at startup, and still have to be run."""
-        self._gpu_poller = GpuPoller(lambda: self._layers.inventory, self.scan_gpus, self._measure_gpus)
+        self._gpu_poller = GpuPoller(
+            lambda: self._layers.inventory,
+            self.scan_gpus,
+            self._measure_gpus,
+            lambda: self.on_gpus_measured(),  # noqa: PLW0108 - it is replaced later
+        )
         self.gpu_trials: GpuTrials = GpuTrials(lambda: self.gpus, self._set_trial_faults)
         self._hotplug_fingerprint: object = None
         """A cheap summary of the machine's devices. A machine without GPUs is rescanned only when this changes."""
@@ -110,6 +115,8 @@ class NodeRecordManager:
         """A callback for warning about a slow GPU driver. While the driver is slow, it runs after each update."""
         self.on_gpus_changed: Callable[[], None] = lambda: None
         """Called when the list of GPUs or their used memory changes, or when a GPU is found to be gone or back."""
+        self.on_gpus_measured: Callable[[], None] = lambda: None
+        """Called after each periodic or requested measurement of the GPUs, even if nothing has changed."""
 
     @property
     def record(self) -> NodeCapabilities:

@@ -360,11 +360,11 @@ def test_task_reason_warns_of_leftover_processes_from_any_copy():
 def test_gpu_memory_overuse_is_always_reported_but_ram_overuse_only_on_failure():
     def reason(code):
         attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="a", nodes="a", stages=[ORDERED], logs=[b""])
-        end = CopyEnded(code=code, wall_ms=1, peak_gpu_mb=20, memory_warning="raise --memory")
+        end = CopyEnded(code=code, wall_ms=1, gpu_overuse_mb=16, memory_warning="raise --memory")
         news = CopyStatus(key=attempt.id_of_copy(0), started=CopyStarted(at=1), ended=end)
         return attempt.replace(gpu_memory_mb=4).with_copy_status(0, news).explain_state(JobTerms())
 
-    assert reason(0) == "the job took 20MiB of a GPU, but had claimed 4MiB; raise --gpu-memory"
+    assert reason(0) == "the job took 20MiB of GPU memory, but had claimed 4MiB; raise --gpu-memory to 1GiB"
     assert reason(1) == f"exit code 1; raise --memory; {reason(0)}"
 
 

@@ -27,6 +27,7 @@ class Node:
             "kstat/zfs/arcstats": f"name type data\nl2_size 4 7\nc_min 4 4096\nsize   4   {self.zfs * 1000 << 20}\n",
             "smaps_rollup": f"Pss: {kb + 9_000_000} kB\nPss_File: 9000000 kB\nAnonymous: {kb} kB\n",
             "mountinfo": self.mounts,
+            "comm": "python\n",
             "statm": f"9 {kb // 4} 0\n",
             "cgroup": f"0::{self.cgroup}\n",
             "vmstat": f"oom_kill {self.kills}\n",
