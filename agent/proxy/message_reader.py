@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+import string
 from collections.abc import Callable
 from typing import cast
 
@@ -35,6 +36,8 @@ _MAX_LENGTH_DIGITS = 20
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
 _REQUEST_LINE = re.compile(rb"([-!#$%&'*+.^_`|~0-9a-zA-Z]+) ([!-~]+) HTTP/(\d\.\d)\r\n")
 _STATUS_LINE = re.compile(rb"HTTP/\d\.\d ([1-9]\d\d) ([ -~]*)\r\n")
+# It only finds the size. httptools judges the line.
+_CHUNK_SIZE_LINE = re.compile(rb"([0-9a-fA-F]++)[^\n]*+\n")
 # httptools gets this in place of a message's own first line.
 _PLAIN_FIRST_LINE = b"POST / HTTP/1.1\r\n"
 
@@ -202,27 +205,26 @@ class _ChunkCollector:
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
         self.on_body: Callable[[bytes], None] = self.pieces.append
-        self.is_between_chunks: bool = False
-        """True from the end of a chunk until the end of the next chunk's size line."""
         self.is_complete: bool = False
-
-    def on_chunk_header(self) -> None:
-        self.is_between_chunks = False
-
-    def on_chunk_complete(self) -> None:
-        self.is_between_chunks = True
 
     def on_message_complete(self) -> None:
         self.is_complete = True
 
 
 class _ChunkDecoder:
-    """Decodes one chunked body. It drops chunk extensions and trailers."""
+    """Decodes one chunked body. It drops chunk extensions and trailers.
+
+    httptools must not see the next message, so the decoder finds the body's end first. It skips each chunk by its size,
+    and never searches a payload, whose content therefore cannot raise the cost.
+    """
 
     def __init__(self, *, is_from_worker: bool) -> None:
         self.is_at_boundary: bool = False
         """True if the decoded bytes end exactly with a chunk, and that is not the last."""
-        self._bytes_without_payload = 0
+        self._rest_of_chunk = 0
+        """How many bytes of the current chunk are still to come, with the CRLF after its payload."""
+        self._is_in_trailers = False
+        self._trailer_bytes = 0
         self._collector = _ChunkCollector()
         self._parser = httptools.HttpRequestParser(self._collector)
         if is_from_worker:  # Some servers pad the size of a chunk with spaces.
@@ -232,29 +234,48 @@ class _ChunkDecoder:
     def next_event(self, buffer: bytearray) -> Event | None:
         """Removes the body's bytes from the buffer, and returns their payload. Then it returns `END`, or None."""
         collector = self._collector
-        while buffer and not collector.is_complete:
-            # The body ends with an empty line. Stop after each line that may be empty, to leave the next message alone.
-            size = buffer.find(b"\n", 0, 2) + 1
-            if not size:
-                line_end = buffer.find(b"\n\r\n")
-                size = len(buffer) if line_end < 0 else line_end + len(b"\n\r\n")
-            self._decode(_take(buffer, size))
+        if not self._is_in_trailers:
+            self._decode_chunks(buffer)
+        if self._is_in_trailers:
+            self._decode_trailers(buffer)
         if payload := b"".join(collector.pieces):
             collector.pieces.clear()
             return payload
         return END if collector.is_complete else None
 
-    def _decode(self, data: bytes) -> None:
-        collector = self._collector
-        earlier_pieces = len(collector.pieces)
+    def _decode_chunks(self, buffer: bytearray) -> None:
+        """Decodes up to the end of the last chunk's size line. An unfinished size line stays in the buffer."""
+        end, available = self._rest_of_chunk, len(buffer)
+        while end < available and (line := _CHUNK_SIZE_LINE.match(buffer, end)):
+            end = line.end()
+            if not (size := int(line[1], 16)):
+                self._is_in_trailers = True
+                break
+            end += size + len(b"\r\n")
+        self._rest_of_chunk = max(0, end - available)
+        if data := _take(buffer, min(end, available)):
+            self._parse(data)
+            self.is_at_boundary = not (self._rest_of_chunk or self._is_in_trailers)
+        if buffer and not self._is_in_trailers:
+            if chr(buffer[0]) not in string.hexdigits:
+                raise InvalidMessage("a chunk does not start with its size")
+            if len(buffer) > MAX_HEAD_BYTES:
+                raise HeadTooLarge
+
+    def _decode_trailers(self, buffer: bytearray) -> None:
+        while buffer and not self._collector.is_complete:
+            # The body ends with an empty line. Stop after each line that may be empty, to leave the next message alone.
+            size = buffer.find(b"\n", 0, 2) + 1
+            if not size:
+                line_end = buffer.find(b"\n\r\n")
+                size = len(buffer) if line_end < 0 else line_end + len(b"\n\r\n")
+            self._parse(_take(buffer, size))
+            self._trailer_bytes += size
+            if self._trailer_bytes > MAX_HEAD_BYTES:
+                raise HeadTooLarge
+
+    def _parse(self, data: bytes) -> None:
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
             raise InvalidMessage(str(error)) from None
-        self.is_at_boundary = collector.is_between_chunks and data.endswith(b"\n") and not collector.is_complete
-        if len(collector.pieces) > earlier_pieces:
-            self._bytes_without_payload = 0
-        else:
-            self._bytes_without_payload += len(data)
-            if self._bytes_without_payload > MAX_HEAD_BYTES:
-                raise HeadTooLarge

@@ -2,6 +2,7 @@
 
 import random
 import runpy
+import sys
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,8 @@ def test_any_method_is_accepted(method):
         POST + b"Content-Length: %b\r\n\r\n" % (b"0" * 5000),
         POST + b"Connection: upgrade\r\nUpgrade: h2c\r\nTransfer-Encoding: gzip\r\n\r\n",
         POST + CHUNKED + b"1 \r\n",
+        POST + CHUNKED + b"x",
+        POST + CHUNKED + 20 * b"f" + b"\r\n",
         POST + CHUNKED + b"0\r\n\n",
     ],
     ids=lambda data: repr(data[-30:]),
@@ -119,3 +122,40 @@ def test_worker_may_not_switch_protocols_unasked():
 def test_header_with_a_line_break_is_never_encoded(value):
     with pytest.raises(ValueError, match="line break"):
         encode_request_head(RequestHead(b"GET", b"/", headers=[(b"A", value)]))
+
+
+@pytest.mark.parametrize("content", [b"\r\n", b"\n", b"\r\n0\r\n\r\n"])
+def test_steps_for_a_chunked_body_do_not_depend_on_its_content(content):
+    def calls_for(unit):
+        payload, calls = (unit * 50_000)[:50_000], []
+        data = POST + CHUNKED + 4 * (b"%x\r\n%b\r\n" % (len(payload), payload)) + b"0\r\n\r\n"
+        sys.setprofile(lambda *_: calls.append(None))
+        try:
+            events = events_of(data)
+        finally:
+            sys.setprofile(None)
+        assert (b"".join(events[1:-1]), events[-1]) == (4 * payload, END)
+        return len(calls)
+
+    assert calls_for(content) < 2 * calls_for(b"a")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_chunked_bodies_arrive_whole_however_they_are_cut_and_whatever_they_contain(seed):
+    chance = random.Random(seed)
+    words = b"\r\n", b"\n", b"0", b"a", b"0\r\n\r\n", POST
+    data, bodies = b"", []
+    for _ in range(30):
+        chunks = [b"".join(chance.choices(words, k=chance.randint(1, 9))) for _ in range(chance.randint(0, 4))]
+        size_line = chance.choice([b"%x\r\n", b"00%X\r\n", b'%x;a="0";b\r\n'])
+        data += POST + CHUNKED + b"".join(size_line % len(chunk) + chunk + b"\r\n" for chunk in chunks)
+        data += size_line % 0 + chance.choice([b"", b"A: b\r\n"]) + b"\r\n"
+        bodies.append(b"".join(chunks))
+    for piece_bytes in (1, 2, 3, 7, 50, len(data)):
+        found = []
+        for event in events_of(data, piece_bytes=piece_bytes):
+            if isinstance(event, RequestHead):
+                found.append(b"")
+            elif event is not END:
+                found[-1] += event
+        assert found == bodies
