@@ -4,6 +4,7 @@ import re
 import shutil
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -96,6 +97,23 @@ def test_only_a_service_locks_itself_in_ram(agents, manager, is_service):
         assert manager.recv(4096).startswith(b"READY=1")
     locked_kb = Path(f"/proc/{agent.process.pid}/status").read_text().partition("VmLck:")[2].split()[0]
     assert (int(locked_kb) > 0) == is_service
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("limit", "is_locked"), [("resource.RLIM_INFINITY", True), (1, True), (1 << 40, False)])
+def test_later_pages_are_locked_only_if_no_limit_can_make_their_allocation_fail(limit, is_locked):
+    """The limit is only reported, because a container may be unable to raise it. Root is exempt from the real one."""
+    program = f"""
+import mmap, resource
+from shoal.agent.daemon.footprint import lock_used_pages_in_ram
+resource.getrlimit = lambda _: ({limit}, {limit})
+def kb(name): return int(open("/proc/self/status").read().partition(name)[2].split()[0])
+lock_used_pages_in_ram()
+locked, resident = kb("VmLck:"), kb("VmRSS:")
+later = mmap.mmap(-1, 64 << 20)
+print(locked > 0, kb("VmLck:") - locked > 60_000, kb("VmRSS:") - resident > 60_000)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == f"True {is_locked} False\n"
 
 
 def test_agent_creates_its_socket_in_the_systemd_runtime_directory(directory, agents, shoal):
