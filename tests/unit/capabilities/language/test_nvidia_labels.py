@@ -70,3 +70,16 @@ def test_translation_is_as_short_as_a_written_requirement():
 def test_term_without_a_translation_is_refused_with_shoals_label(text, advice):
     with pytest.raises(RequirementSyntaxError, match=advice):
         selector(text)
+
+
+@pytest.mark.parametrize(
+    ("family", "capabilities"), [("blackwell", {1000, 1003, 1100, 1200, 1201}), ("rubin", {1007, 1300})]
+)
+def test_family_of_the_newest_gpus(family, capabilities):
+    nodes = [
+        NodeRecord(
+            node_id=f"{each:032x}", name=str(each), capabilities=NodeCapabilities({"gpu_compute_capability": each})
+        )
+        for each in (900, 1000, 1003, 1007, 1100, 1200, 1201, 1300, 1400)
+    ]
+    assert {int(node.name) for node in find_suitable_nodes(nodes, selector(f"@gpu.family={family}"))} == capabilities

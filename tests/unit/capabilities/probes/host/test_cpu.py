@@ -76,6 +76,22 @@ def test_riscv_extension_is_reported_only_if_every_core_has_it(detected):
     assert with_vectors["cpu_feature_rvv"] is True
 
 
+@pytest.mark.parametrize(
+    ("lines", "has_rvv"),
+    [
+        ("cpu-vector\t: 0.7.1", False),
+        ("vector version  : 0.7.1", False),
+        ("mvendorid\t: 0x5b7\nmarchid\t\t: 0x0", False),
+        ("cpu-vector\t: 1.0", True),
+        ("mvendorid\t: 0x5b7\nmarchid\t\t: 0x8000000009140d00", True),
+        ("mvendorid\t: 0x0\nmarchid\t\t: 0x0", True),
+    ],
+)
+def test_draft_vector_unit_of_riscv_is_not_rvv(detected, lines, has_rvv):
+    facts = detected({"/proc/cpuinfo": f"processor\t: 0\nisa\t\t: rv64imafdcvsu\n{lines}\n"})
+    assert (facts["arch"], "cpu_feature_rvv" in facts) == ("riscv64", has_rvv)
+
+
 def test_power_cpus_with_non_contiguous_numbers_are_counted_correctly(detected):
     facts = detected({"/proc/cpuinfo": POWER, ONLINE: "0,8\n"})
     assert facts["arch"] == "ppc64le"
