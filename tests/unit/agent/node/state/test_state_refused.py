@@ -8,6 +8,8 @@ from shoal.agent.errors import StateInUse, StateUnusable
 from shoal.agent.node.identity import create_identity_for_new_run
 from shoal.agent.node.state.directory import StateDirectory
 
+pytestmark = pytest.mark.root
+
 NOW_MS = 1_800_000_000_000
 SPACE = "64k"
 
