@@ -221,7 +221,7 @@ class _ChunkDecoder:
     def __init__(self, *, is_from_worker: bool) -> None:
         self.is_at_boundary: bool = False
         """True if the decoded bytes end exactly with a chunk, and that is not the last."""
-        self._rest_of_chunk = 0
+        self._rest_of_chunk: int = 0
         """How many bytes of the current chunk are still to come, with the CRLF after its payload."""
         self._is_in_trailers = False
         self._trailer_bytes = 0

@@ -27,6 +27,7 @@ from ..model.keeper_messages import SIGNAL_EXIT_BASE, CopySuspended
 from ..model.spec import CopyLaunch, JobTerms, Variables
 from ..system import processes, terminal
 from . import run_environment
+from .short_writes import variables_for_whole_writes
 
 # The exit codes that shells use for a command that cannot be executed, and for a command that is not found.
 _EXIT_NOT_EXECUTABLE = 126
@@ -128,6 +129,7 @@ class RunningCommand:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
             run_environment.apply_rlimits(terms)
             claim_marks.tag_process_with_claim(launch.socket, launch.claim["claim_id"])
+            environment = {**environment, **variables_for_whole_writes(launch, environment)}
             _exec_command(self.containers.arguments, environment, self._arch_mismatch)
         except (OSError, ValueError) as error:
             # An empty program name raises ValueError.

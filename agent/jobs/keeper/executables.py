@@ -11,6 +11,7 @@ import errno
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def architecture_mismatch(launch: CopyLaunch, variables: Variables) -> str:
     """Returns an error text if the program or its `#!` interpreter is built for another processor, or else ""."""
     # Ignore other errors here, because they are reported when the command is started.
     with contextlib.suppress(OSError, ValueError):
-        path = _find_binary_or_interpreter(launch, variables)
+        path = find_executable(find_interpreter_line(launch, variables)[0], launch.directory, variables)
         differs_from_node = _elf_architecture(path) not in (b"", _elf_architecture(b"/bin/sh"))
         if differs_from_node and _kernel_refuses_format(path):
             return (
@@ -53,8 +54,8 @@ def has_runnable_alternative_on_path(launch: CopyLaunch, variables: Variables) -
     return any(not architecture_mismatch(alternative, variables) for alternative in alternatives)
 
 
-def _find_binary_or_interpreter(launch: CopyLaunch, variables: Variables) -> bytes:
-    """Returns the path of the binary that would run the command. For a script, that is its interpreter.
+def find_interpreter_line(launch: CopyLaunch, variables: Variables) -> Sequence[bytes]:
+    """Returns the binary that would run the command, and its arguments. For a script, that is its `#!` line.
 
     `env PROGRAM` is resolved to PROGRAM. That is not done if `env` has assignments or options other than `-S`, because
     they might change PATH.
@@ -65,7 +66,7 @@ def _find_binary_or_interpreter(launch: CopyLaunch, variables: Variables) -> byt
         words = header[2:].partition(b"\n")[0].split() or words
     if os.path.basename(words[0]) == b"env":
         words = b" ".join(words[1:]).removeprefix(b"-S").split() or words
-    return find_executable(words[0], launch.directory, variables)
+    return words
 
 
 def _read_file_header(path: bytes) -> bytes:

@@ -166,6 +166,19 @@ def test_python_output_is_unbuffered_in_the_log_and_follow_reports_the_cancellat
     assert logs(job, "--follow") == ("epoch 0\n", f"shoal: {job} was ended: cancelled by you\n")
 
 
+def test_signal_does_not_cut_a_large_print_of_a_python_job(logs):
+    program = """
+import os, signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.0005)
+print("x" * 20_000_000)
+signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+    job = submit([sys.executable, "-c", program], node="away")
+    assert job.wait(45)
+    assert len(job.log()) == 20_000_001
+
+
 def test_logs_follow_loses_no_output_between_two_attempts(logs, lab, tmp_path):
     job = shell(f"echo up; {UNTIL_GO}; echo crash $SHOAL_ATTEMPT; exit 1", retries=1)
     following = lab.start(job.id, "--follow", command="logs")
