@@ -31,11 +31,6 @@ EXCEPTIONS = {
     "the end of the main thread wakes it at once, and the timeout only lets a daemon thread end sooner": (
         "agent/embedding/agent_thread.py: threading.main_thread().join",
     ),
-    "until the pool uses `timed_waits`": (
-        "agent/pool/hosting.py: wait",
-        "agent/pool/hosting.py: self._should_stop.wait",
-        "agent/pool/member.py: self._wake.wait",
-    ),
 }
 
 
