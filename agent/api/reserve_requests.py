@@ -40,6 +40,7 @@ from ..queries.task_arguments import (
 from ..queries.unclear_requests import check_pick
 from ..reserving.request import ReserveRequest
 from .claim_arguments import (
+    check_preemptible,
     demand_from_claim_arguments,
     with_whole_flags,
     with_work_traits,
@@ -107,6 +108,7 @@ def build_reserve_request(request: Request) -> ReserveRequest:
     """Validates the arguments of `reserve`, and converts them to a request for the claim coordinator."""
     arguments = request.arguments
     view = request.agent.view
+    check_preemptible(arguments)
     task = _merge_arguments_into_task(request, view)
     parsed_task = task.as_read()
     _validate_demand_and_claim_id(request, parsed_task)
@@ -277,4 +279,6 @@ def _build_placement_options(request: Request, task: Task) -> Options:
     seed = call_options.options.seed if call_options.has_seed else request.agent.next_placement_seed()
     options = resolve_node_names_in_options(request.agent.view, call_options.options)
     time_s = request.arguments.get("time_s") or math.inf
+    if request.arguments.get("preemptible"):
+        time_s = 0.0  # It yields at any time, so no node's `max_time` applies.
     return attrs.evolve(with_work_traits(options, request), seed=seed, time_s=time_s)

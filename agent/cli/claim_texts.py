@@ -6,6 +6,8 @@ functions take rows of the agent's API responses.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from .output import TableRow, format_age_ms
 
 # A GPU is shown as idle only after it has been unused for this many seconds.
@@ -54,8 +56,31 @@ def format_gpu_idle_time(row: TableRow) -> str:
     return format_seconds(row["idle_s"]) if (row.get("idle_s") or 0) >= _MIN_IDLE_SECONDS else ""
 
 
+def format_yielding(claim: TableRow) -> str:
+    """Returns why a claim can be evicted for waiting work, or when it can be for being idle; otherwise ""."""
+    if rule := claim.get("yields"):
+        return "beyond guarantee" if rule == "guarantee" else rule
+    return "" if claim.get("yields_in_s") is None else f"in {format_seconds(claim['yields_in_s'])} if idle"
+
+
+def format_yielding_note(claims: Sequence[TableRow]) -> str:
+    """Returns the most urgent news about evictions for the claims of one job or task, or "" if there is none."""
+    if any(claim.get("eviction") for claim in claims):
+        return "being evicted"
+    idle_left_s = min((claim["yields_in_s"] for claim in claims if claim.get("yields_in_s") is not None), default=None)
+    if idle_left_s is not None:
+        when = f"in {format_seconds(idle_left_s)}" if idle_left_s else "now"
+        return f"while idle, may be evicted {when} for another user"
+    rules = {claim.get("yields") for claim in claims}
+    if "guarantee" in rules:
+        return "may be evicted: beyond your guaranteed GPUs"
+    return "may be evicted: preemptible" if "preemptible" in rules else ""
+
+
 def format_stop_reason(claim: TableRow) -> str:
-    """Returns why a claim is in its grace period before shutdown ("cancelled" or "time limit"), or else ""."""
+    """Returns why a claim is in its grace period before shutdown (such as "cancelled"), or else ""."""
+    if claim.get("eviction"):
+        return "evicted"
     if claim.get("cancelled"):
         return "cancelled"
     return "time limit" if claim.get("stopping") else ""

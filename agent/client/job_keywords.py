@@ -49,6 +49,7 @@ class BatchKeywords(TypedDict, total=False):
     copies: int | None
     strategy: Literal["pack", "spread", "strict_pack", "strict_spread"] | None
     distributed: bool
+    preemptible: bool
     name: str | None
     publish: str | None
     array: str | Iterable[int] | None

@@ -33,6 +33,7 @@ from ..api.metrics.metric import (
     samples_labelled_by_key,
     unlabelled_sample,
 )
+from ..protocol.evictions import EvictionRule
 from .counter_names import OTHER_COUNTERS
 from .parts import AgentParts
 
@@ -156,6 +157,14 @@ def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[MetricSample]:
         ((outcome,), parts.claims.outcomes.counts[outcome])
         for outcome in ("granted", "denied", "released", "expired", "lost")
     )
+
+
+def _read_evictions_by_rule(parts: AgentParts) -> Iterator[MetricSample]:
+    return (((rule.value,), parts.claims.outcomes.evictions[rule]) for rule in EvictionRule)
+
+
+def _read_lost_gpu_seconds_by_rule(parts: AgentParts) -> Iterator[MetricSample]:
+    return (((rule.value,), round(parts.claims.outcomes.lost_gpu_seconds[rule], 1)) for rule in EvictionRule)
 
 
 def _read_process_start_time(parts: AgentParts) -> tuple[MetricSample]:
@@ -291,6 +300,13 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         "shoal_claims_held", "Active claims on this node.", lambda p: unlabelled_sample(len(p.claims.ledger))
     ),
     declare_metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_counts_by_outcome, "outcome"),
+    declare_metric("shoal_evictions_total", "Claims evicted from this node, by rule.", _read_evictions_by_rule, "rule"),
+    declare_metric(
+        "shoal_evicted_gpu_seconds_total",
+        "GPU time of evicted work, which is lost unless it was saved, by rule.",
+        _read_lost_gpu_seconds_by_rule,
+        "rule",
+    ),
     declare_metric(
         "shoal_survey_seconds",
         "Duration of each probe in the last detection.",

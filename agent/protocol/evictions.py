@@ -1,10 +1,56 @@
-"""Words the reason with which `shoal drain --evict` cancels a claim. Keepers and job queues recognise its start."""
+"""Names the rules and outcomes of evictions.
+
+To *evict* is to stop work that its user has not cancelled, in order to free its resources or its node. The node cancels
+the claim, and marks it in the field `eviction` with what becomes of the work.
+"""
 
 from __future__ import annotations
 
-EVICTED_FROM_NODE = "was evicted from "
+import enum
+from typing import NamedTuple
+
+EVICTED = "was evicted"
+"""The start of the reason for every eviction."""
+EVICTED_FROM_NODE = f"{EVICTED} from "
+"""The start of the reason if a job is evicted. Processes of 0.19.0 lack the field, and recognise this text instead."""
+
+# The values of a claim's field `eviction`. A task waits again without spending a retry, a task is lost, or an
+# on-demand worker is started again by its next request.
+REQUEUE, LOSE, UNLOAD = "requeue", "lose", "unload"
+# The longest grace period of work that yields to other work. Without it, `--grace 2d` would defeat the rules.
+MAX_EVICTION_GRACE_SECONDS = 300.0
 
 
-def format_eviction_reason(node: str, caller: str, drain_reason: str) -> str:
+class EvictionRule(enum.StrEnum):
+    """Why a claim is evicted."""
+
+    IDLE = "idle"
+    PREEMPTIBLE = "preemptible"
+    GUARANTEE = "guarantee"
+    BY_HAND = "by_hand"
+    DRAIN = "drain"
+    ON_DEMAND = "on_demand"
+
+    @property
+    def outcome(self) -> str:
+        """The value of the evicted claim's field `eviction`."""
+        if self is EvictionRule.ON_DEMAND:
+            return UNLOAD
+        return LOSE if self in (EvictionRule.IDLE, EvictionRule.DRAIN) else REQUEUE
+
+    @property
+    def limits_grace(self) -> bool:
+        """False for a drain, for which nobody waits, and for a worker, which must finish its requests."""
+        return self not in (EvictionRule.DRAIN, EvictionRule.ON_DEMAND)
+
+
+class StopCause(NamedTuple):
+    """Why a claim was cancelled: a phrase such as "was cancelled by ann@desk", and the claim's field `eviction`."""
+
+    reason: str = ""
+    eviction: str = ""
+
+
+def format_eviction_reason(node: str, caller: str, drain_reason: str = "") -> str:
     """Returns a text such as "was evicted from beta by root@beta: kernel update"."""
     return f"{EVICTED_FROM_NODE}{node} by {caller}" + (f": {drain_reason}" if drain_reason else "")

@@ -35,9 +35,6 @@ CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 # supervisor process sets the flag, so that its standbys know of the restriction too.
 ALONE = "shoal.alone"
 
-# The prefix of the stop reason that a node reports when it preempts a worker, as in "was evicted for job 17 of alice".
-EVICTED = "was evicted"
-
 # Label keys that a proxy sets when it reports traffic for a scale-to-zero service. The first holds the name of the
 # service's owner. The second is True if a request is queued until a worker is ready.
 _FOR_USER = "shoal.for"

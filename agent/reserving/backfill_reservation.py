@@ -12,6 +12,8 @@ A reservation that moved all the time would starve the job too. Two rules preven
   that rests on a guess doubles the minimum time until the next such move. Eventually the reservation stays in place
   for longer than the running jobs last.
 
+Among the nodes that would evict jobs for the waiting job, the reservation goes to those where that costs least.
+
 This module does no I/O. `wait_group` uses it.
 """
 
@@ -23,7 +25,7 @@ from typing import NamedTuple
 
 from ...placement.claims.copies_on_node import CopiesOnNode
 from ...placement.claims.shape import GroupShape
-from ..node.claims.queue_messages import ForecastStart
+from ..node.claims.queue_messages import EvictionCost, EvictionRank, ForecastStart
 
 # Hysteresis for moving a waiting job's backfill reservation to other nodes. The job must be able to start at least this
 # many seconds earlier there.
@@ -34,6 +36,9 @@ _FIRST_MOVE_COOLDOWN_SECONDS = 1.0
 # Safety factor for guessed start times. A guess moves a backfill reservation to other nodes only if the job's wait
 # would be this many times shorter there.
 _GUESSED_WAIT_FACTOR = 2
+# A reservation moves to victims of the same rank only if they lose at most this fraction of the GPU time. The margin
+# covers the different ages of the nodes' answers.
+_CHEAPER_VICTIMS_FRACTION = 0.8
 
 Layout = Mapping[str, int]
 """How the claims of one request are distributed: the number of claims on each node, by node id."""
@@ -46,12 +51,14 @@ class PredictedNodeAvailability(NamedTuple):
     - `reserves` is the size, in claims, of the request's backfill reservation on the node when the node answered.
     - `unused_s` says how long the workers that the node would have to evict have been idle. It is infinity if the
       node has free capacity.
+    - `cost` is that of evicting jobs and claims for the request.
     """
 
     part: CopiesOnNode
     starts: Sequence[ForecastStart]
     reserves: int
     unused_s: float = 0.0
+    cost: EvictionCost = EvictionCost()
 
     def first_start_with_room_for(self, copies: int) -> ForecastStart | None:
         """Returns the first forecast time at which the node has room for `copies` claims, or None if there is none."""
@@ -103,30 +110,51 @@ class BackfillReservation:
             self.layout = self._choose_nodes_with_earliest_start(forecasts, now)
             self.trial_layout = {}
         elif not self.trial_layout:
-            self._begin_moving_reservation_if_job_starts_sooner(forecasts, current_start, now)
+            self._begin_moving_reservation_if_better(forecasts, current_start, now)
         elif self._have_new_nodes_confirmed_reservation(forecasts):
             self._commit_or_abort_reservation_move(forecasts, current_start, now)
 
-    def _begin_moving_reservation_if_job_starts_sooner(
+    def _begin_moving_reservation_if_better(
         self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
-        """Begins to move the backfill reservation, if the job could start much earlier on other nodes.
+        """Begins to move the backfill reservation, if the job could start much earlier or cheaper on other nodes.
 
         Until the move is finished, both the old and the new nodes reserve resources.
         """
         best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
         best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
-        self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
+        is_sooner = self._is_worth_moving_reservation(best_start, current_start, now)
+        self.trial_layout = (
+            best_layout if is_sooner or self._is_better_by_evictions(best_layout, forecasts, now) else {}
+        )
 
     def _commit_or_abort_reservation_move(
         self, forecasts: Mapping[str, PredictedNodeAvailability], current_start: ForecastStart, now: float
     ) -> None:
         """Commits a move of the backfill reservation if the new nodes are still much better, or else aborts it."""
         trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
-        if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
+        if self._is_better_by_evictions(self.trial_layout, forecasts, now):
+            self.layout = self.trial_layout
+        elif trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
             self.layout = self.trial_layout
             self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
         self.trial_layout = {}
+
+    def _is_better_by_evictions(
+        self, new_layout: Layout, forecasts: Mapping[str, PredictedNodeAvailability], now: float
+    ) -> bool:
+        """Returns True if evicting jobs starts the request now on `new_layout`, and that beats the present nodes.
+
+        That is no guess, so the cooldown does not apply.
+        """
+        if not _starts_at_once(new_layout, forecasts, now):
+            return False
+        new_cost, cost = _eviction_cost(new_layout, forecasts), _eviction_cost(self.layout, forecasts)
+        if not _starts_at_once(self.layout, forecasts, now):
+            return new_cost.rank != EvictionRank.NONE
+        if cost.rank <= EvictionRank.BEGUN:
+            return False
+        return new_cost < cost._replace(lost_gpu_s=_CHEAPER_VICTIMS_FRACTION * cost.lost_gpu_s)
 
     def _have_new_nodes_confirmed_reservation(self, forecasts: Mapping[str, PredictedNodeAvailability]) -> bool:
         """Returns True if each node to which the backfill reservation is moving has acknowledged its part of it.
@@ -175,10 +203,15 @@ class BackfillReservation:
     ) -> Layout:
         """Returns the nodes on which a waiting request could start soonest, with the number of claims on each node.
 
-        There are two tie-breakers. First, prefer the nodes that already hold the request's backfill reservation.
-        Second, if workers have to be evicted, prefer the node whose workers have been idle longest.
+        There are three tie-breakers. First, prefer the nodes whose evictions of jobs cost least. Second, prefer those
+        that already hold the request's backfill reservation. Third, if workers have to be evicted, prefer the node
+        whose workers have been idle longest.
         """
-        node_ids = sorted(forecasts, key=lambda node_id: (node_id not in self.layout, -forecasts[node_id].unused_s))
+
+        def preference(node_id: str) -> tuple[EvictionCost, bool, float]:
+            return forecasts[node_id].cost, node_id not in self.layout, -forecasts[node_id].unused_s
+
+        node_ids = sorted(forecasts, key=preference)
         ranked_forecasts = [forecasts[node_id] for node_id in node_ids]
         start_times = sorted({max(now, start.at) for forecast in ranked_forecasts for start in forecast.starts})
 
@@ -191,6 +224,15 @@ class BackfillReservation:
             return {}
         capacity = [forecast.capacity_at(start_times[index]) for forecast in ranked_forecasts]
         return {part.node.node_id: part.copies for part in self._shape.lay_out(capacity, now)}
+
+
+def _starts_at_once(layout: Layout, forecasts: Mapping[str, PredictedNodeAvailability], now: float) -> bool:
+    start = _forecast_start_on_all_nodes(layout, forecasts)
+    return start is not None and start.at <= now
+
+
+def _eviction_cost(layout: Layout, forecasts: Mapping[str, PredictedNodeAvailability]) -> EvictionCost:
+    return EvictionCost.total([forecasts[node_id].cost for node_id in layout])
 
 
 def _forecast_start_on_all_nodes(

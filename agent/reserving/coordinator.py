@@ -29,6 +29,7 @@ from ..protocol.id_conflicts import OTHER_CLAIM
 from .burst import SearchBurst
 from .cancelled_workers import CancelledWorkers, NeededCapacity
 from .claim_lookup import call_nodes, is_claim_stopping, nodes_with_claims
+from .eviction_advice import with_advice_to_wait
 from .local_agent import RequestingAgent
 from .node_client import CLEANUP_TIMEOUT_SECONDS, NodeClient, RunCall, StartTask
 from .node_renewals import LeaseRenewalScheduler
@@ -261,10 +262,12 @@ class ClaimCoordinator:
             if wait.seconds:
                 search = partial(self._search_for_free_nodes_before_queueing, request, wait, started_at, waiter)
             outcome = await self._pending_searches.run_cancellable_node_search(request, waiter, search)
-        if outcome is not None:
+        if outcome is None:
+            waiter = attrs.evolve(waiter, deadline=started_at + wait.seconds)
+            return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
+        if wait.seconds or outcome.claims or outcome.is_cancelled or outcome.is_infeasible:
             return outcome
-        waiter = attrs.evolve(waiter, deadline=started_at + wait.seconds)
-        return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
+        return await with_advice_to_wait(self.node_client, request, outcome)
 
     async def _search_for_free_nodes_before_queueing(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: QueuedClaimRequest

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from ...errors import TryAgain
-from ...protocol.evictions import EVICTED_FROM_NODE
+from ...protocol.evictions import EVICTED_FROM_NODE, LOSE, REQUEUE, StopCause
 from .keeper_messages import LOST, CopyEnded, exit_report_for_error
 
 
-def with_cancel_reason(end: CopyEnded, stop_reason: str) -> CopyEnded:
-    """Returns the result of a cancelled job, given the agent's `stop_reason`, such as "was cancelled by ann@desk".
+def with_cancel_reason(end: CopyEnded, stop: StopCause) -> CopyEnded:
+    """Returns the result of a cancelled job, given why the agent has cancelled its claim.
 
-    A job that was evicted from its node is lost, as at a shutdown, so that it can be retried elsewhere.
+    An evicted job ends as lost, as at a shutdown, whatever its exit code. Its field `eviction` tells the queue whether
+    the task waits again at no cost.
     """
-    reason = stop_reason.removeprefix("was ")
-    if not stop_reason.startswith(EVICTED_FROM_NODE):
+    reason = stop.reason.removeprefix("was ")
+    # An agent of 0.19.0 evicts only for a drain, and says so only in the text.
+    eviction = stop.eviction or (LOSE if stop.reason.startswith(EVICTED_FROM_NODE) else "")
+    if eviction not in (REQUEUE, LOSE):
         return end.replace(reason=reason)
     lost = exit_report_for_error(TryAgain(reason))
     has_started = end.wall_ms is not None
-    return end.replace(cause=LOST, code=lost.code, problem=lost.problem, skip=not has_started)
+    return end.replace(cause=LOST, code=lost.code, problem=lost.problem, skip=not has_started, eviction=eviction)

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...errors import Refused, ShoalError
+from ...protocol.evictions import REQUEUE
 from .plain import JobMessage, PlainValue
 from .use import gpu_overuse_warning
 
@@ -131,6 +132,8 @@ class CopyEnded(JobMessage, kind="ended"):
     cause: str = ""
     reason: str = ""
     skip: bool = False
+    eviction: str | None = None
+    """If the job was evicted, `REQUEUE` or `LOSE` (see `protocol/evictions`). Its `cause` is then `LOST`."""
     is_elsewhere: bool = False
     is_foreign: bool = False
     """True if the program is built for another CPU architecture. `lacks_files` is then True as well."""
@@ -158,6 +161,11 @@ class CopyEnded(JobMessage, kind="ended"):
     @property
     def error_message(self) -> str:
         return self.problem["msg"] if self.problem else ""
+
+    @property
+    def is_start_failure(self) -> bool:
+        """For a command that never began, True if its node is to blame. It is not if the job had to yield."""
+        return self.problem is not None and self.eviction != REQUEUE
 
     @property
     def lacks_files(self) -> bool:

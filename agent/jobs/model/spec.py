@@ -91,6 +91,7 @@ class JobTerms(PlainValue):
 
     time_s: float | None = None
     grace_s: float = GRACE_SECONDS
+    is_preemptible: bool = False
     umask: int | None = None
     # The submitting process's soft resource limits, by their names in the `resource` module.
     limits: Mapping[str, int] | None = None

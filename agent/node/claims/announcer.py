@@ -48,6 +48,8 @@ class ClaimAnnouncer:
             "held": wait_queue.held_amounts,
             "kept": tuple(sorted(wait_queue.reserved_gpus())),
             "workers": sum_worker_usage_by_gpu(wait_queue.services.workers.values(), accounting),
+            "seniors": wait_queue.preemption.seniors,
+            "has_yielding_claims": wait_queue.preemption.has_yielding_claims,
         }
         have_queue_fields_changed = self.usage._replace(**queue_fields) != self.usage
         if have_queue_fields_changed or (was_recomputed and accounting.needs_publishing(self.usage)):

@@ -24,6 +24,7 @@ from ....placement.nodes.runtimes import Runtime
 from ...errors import StateUnusable
 from ...protocol import claim_marks
 from ...protocol.claim_terms import LONGEST_TTL_SECONDS
+from ...protocol.evictions import EvictionRule
 from ...protocol.worker_labels import HEALTH
 from ..clock import Clock
 from ..gpu_owner.machine_share import SharedMachineUsage
@@ -109,7 +110,7 @@ class ClaimManager:
         """
         self.shutdown: MachineShutdown = MachineShutdown()
         self._started_at = clock.unix()
-        self.idleness: GpuIdleTracker = GpuIdleTracker()
+        self.idleness: GpuIdleTracker = self.wait_queue.preemption.idleness
         self.usage_meter: UsageMeter = UsageMeter(state, clock, self.ledger)
         self.machine_share: SharedMachineUsage = SharedMachineUsage()
         """The resources that other agents on this machine have granted or reserved."""
@@ -273,29 +274,35 @@ class ClaimManager:
         )
         return has_just_started_without_claims and bool(socket) and any(claim_marks.find_job_pids_of_agent(socket))
 
-    async def cancel(self, claim: Claim, reason: str = "was cancelled") -> None:
-        """Cancels a claim and notifies the node that requested it.
+    async def cancel(self, claim: Claim, reason: str = "was cancelled", rule: EvictionRule | None = None) -> None:
+        """Cancels a claim and notifies the node that requested it. With `rule`, this is an eviction.
 
-        The claim's work gets `claim.cancel_grace_seconds` to stop. If that is 0, the claim is released at once.
+        The claim's work gets its grace period to stop. If that is 0, the claim is released at once.
         """
-        if claim.cancel_grace_seconds:
-            self.cancel_with_grace_period(claim, reason)
+        if rule is not None:
+            # An eviction must not turn a cancellation, which is final, into another attempt.
+            if claim.is_cancelled:
+                return
+            self.outcomes.record_eviction(rule, self.wait_queue.preemption.lost_gpu_seconds(claim, rule, self.now()))
+        if claim.grace_seconds_for(rule):
+            self.cancel_with_grace_period(claim, reason, rule)
             self.refresh()
             await self._store.write_or_log_error()
         else:
             # Mark the claim as cancelled before releasing it. Otherwise, a worker that runs under the claim would be
             # recorded as having failed.
-            self.ledger.cancel(claim, self.now())
+            self.ledger.cancel(claim, self.now(), rule=rule)
             await self.release(claim.claim_id, reason)
             self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
 
-    def cancel_with_grace_period(self, claim: Claim, reason: str) -> None:
+    def cancel_with_grace_period(self, claim: Claim, reason: str, rule: EvictionRule | None = None) -> None:
         """Cancels a claim, but gives its work time to stop before the claim ends.
 
         The caller must call `refresh` afterwards.
         """
-        self.outcomes.record_cancellation(claim, reason)
-        self._announce_claim_stopping(self.ledger.cancel(claim, self.now(), reason))
+        cancelled = self.ledger.cancel(claim, self.now(), reason, rule)
+        self.outcomes.record_cancellation(cancelled, reason)
+        self._announce_claim_stopping(cancelled)
 
     def _announce_claim_stopping(self, claim: Claim) -> None:
         self.announcer.on_claim_ending(claim.claim_id)
@@ -387,8 +394,8 @@ class ClaimManager:
     async def run(self) -> None:
         """Runs the periodic checks, until cancelled.
 
-        Each check ends expired claims, stops the on-demand workers that are idle or whose resources other work needs,
-        and writes unsaved changes to disk.
+        Each check ends expired claims, evicts the work whose resources are needed, stops idle on-demand workers, and
+        writes unsaved changes to disk.
         """
         while True:
             # Sleep until the scope's deadline, which other methods make earlier when a check is needed sooner.
@@ -405,12 +412,12 @@ class ClaimManager:
                 await self.refresh_machine_share()
             self.refresh()
 
-            for claim, reason in self.wait_queue.workers_to_stop(self.now()):
-                # Look the claim up again, because it may have changed or ended while the previous worker was being
+            for claim, reason, rule in self.wait_queue.claims_to_stop(self.now()):
+                # Look the claim up again, because it may have changed or ended while the previous one was being
                 # cancelled.
                 current_claim = self.ledger.get(claim.claim_id)
-                if current_claim is not None:
-                    await self.cancel(current_claim, reason)
+                if current_claim is not None and current_claim.fence == claim.fence:
+                    await self.cancel(current_claim, reason, rule)
 
             await self._store.write_snapshot_if_due()
             await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
@@ -431,7 +438,7 @@ class ClaimManager:
 
         # Wake up at the next deadline of a claim or a worker, or after the polling interval if that is sooner.
         seconds_until_due = min(self.ledger.next_action_at, self.announcer.next_replacement_at) - self.now()
-        if self.wait_queue.workers_to_stop(self.now()):
+        if self.wait_queue.claims_to_stop(self.now()):
             seconds_until_due = 0.0
         polling_interval = REPLAN_SECONDS if queue_needs_polling else _MAX_CHECK_INTERVAL_SECONDS
         deadline = trio.current_time() + min(polling_interval, max(0.0, seconds_until_due))

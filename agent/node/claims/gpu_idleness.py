@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ..gpus import GpuDevice
 from .claim import Claim
@@ -16,13 +16,25 @@ class GpuIdleTracker:
 
     def __init__(self) -> None:
         self._idle_since: dict[str, float] = {}
+        self._unused_since: dict[str, float] = {}
+        """Since when every sample of a GPU has been 0 %. An eviction needs that, as loading data looks almost idle."""
 
-    def observe(self, devices: Iterable[GpuDevice], now: float) -> None:
+    def observe(self, devices: Sequence[GpuDevice], now: float) -> None:
+        self._unused_since = {
+            device.identity: self._unused_since.get(device.identity, now)
+            for device in devices
+            if device.condition.utilisation == 0
+        }
         self._idle_since = {
             device.identity: self._idle_since.get(device.identity, now)
             for device in devices
             if device.condition.utilisation is not None and device.condition.utilisation < IDLE_BELOW_PERCENT
         }
+
+    def unused_seconds(self, claim: Claim, now: float) -> float:
+        """Returns for how long all of a claim's GPUs have read 0 %, from its grant at most. 0 if one is unmeasured."""
+        unused_since = max((self._unused_since.get(gpu, now) for gpu in claim.gpu_identities), default=now)
+        return max(0.0, now - max(unused_since, claim.granted_at or now))
 
     def claimed_idle_seconds(self, device: GpuDevice, claims: Iterable[Claim], now: float) -> float | None:
         """Returns the seconds for which a GPU has been claimed but idle; None if it is busy, free or unmeasured."""

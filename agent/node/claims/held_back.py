@@ -40,6 +40,8 @@ class ReservedResources(NamedTuple):
     start: float
     is_certain: bool
     copies: tuple[Allocation, ...]
+    evicts_jobs: bool = False
+    """True if jobs or claims are evicted for the request, so that it starts as soon as they have stopped."""
 
 
 class QueuePosition(NamedTuple):

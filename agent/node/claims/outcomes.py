@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
@@ -10,6 +10,7 @@ from ....capabilities.support.phrases import short_id
 from ....placement.resources.demand import MILLI_PER_UNIT
 from ....placement.resources.usage import MAX_CLAIMS
 from ...log import Log
+from ...protocol.evictions import EvictionRule, StopCause
 from .claim import Claim, ClaimRequest
 from .table import ClaimTable
 
@@ -27,8 +28,10 @@ class ClaimOutcomes:
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         """A (claim id, reason) pair for each claim that has recently ended."""
-        self._stop_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
-        """A (claim id, reason) pair for each claim that was recently cancelled with a grace period."""
+        self._stop_causes: deque[tuple[str, StopCause]] = deque(maxlen=MAX_CLAIMS)
+        """The id of each claim that was recently cancelled with a grace period, and why."""
+        self.evictions: Counter[EvictionRule] = Counter[EvictionRule]()
+        self.lost_gpu_seconds: defaultdict[EvictionRule, float] = defaultdict(float)
 
     def record_grant(self, claim: Claim) -> None:
         self.counts["granted"] += 1
@@ -44,10 +47,14 @@ class ClaimOutcomes:
     def record_extension(self, claim: Claim) -> None:
         log.info("claim.extended", **_claim_log_fields(claim), time_s=claim.time_s)
 
+    def record_eviction(self, rule: EvictionRule, lost_gpu_s: float) -> None:
+        self.evictions[rule] += 1
+        self.lost_gpu_seconds[rule] += lost_gpu_s
+
     def record_cancellation(self, claim: Claim, reason: str) -> None:
         """Records that a claim was cancelled with a grace period."""
         log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
-        self._stop_reasons.append((claim.claim_id, reason))
+        self._stop_causes.append((claim.claim_id, StopCause(reason, claim.eviction)))
 
     def record_end(self, claim: Claim, outcome: str, reason: str, now: float) -> None:
         """Records that a claim has ended. `outcome` is "released", "expired", or "lost" if its GPU has disappeared."""
@@ -61,14 +68,15 @@ class ClaimOutcomes:
         else:
             log.warning("claim.gpu_lost", **_log_fields_for_ended_claim(claim, now))
 
-    def stop_reason(self, claim_id: str) -> str:
-        """Returns why a claim was cancelled with a grace period, or "" if no such cancellation is remembered.
+    def stop_cause(self, claim_id: str) -> StopCause:
+        """Returns why a claim was cancelled with a grace period, or an empty cause if that is not remembered.
 
         The claim may still be active, or may have ended already.
         """
         if (claim := self._claims.get(claim_id)) is not None and claim.is_cancelled and not claim.is_graceful:
-            return claim.stop_reason
-        return next((reason for stopped_id, reason in reversed(self._stop_reasons) if stopped_id == claim_id), "")
+            return StopCause(claim.stop_reason, claim.eviction)
+        causes = (cause for stopped_id, cause in reversed(self._stop_causes) if stopped_id == claim_id)
+        return next(causes, StopCause())
 
     def end_reason(self, claim_id: str) -> str:
         """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""

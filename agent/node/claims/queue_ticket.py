@@ -25,6 +25,8 @@ class QueueTicket:
     expires_at: float = math.inf
     ignores_unclaimed_until: float = -math.inf
     """Until this time, the request keeps its backfill reservation even if processes without a claim take the memory."""
+    ready_to_evict_since: float = math.inf
+    """Since when the oldest request has held a backfill reservation here, and could start on its other nodes."""
     has_worker_priority: bool = False
     """True if this request starts a worker (a long-running server), and is therefore served before all batch jobs.
 

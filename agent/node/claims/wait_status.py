@@ -21,7 +21,7 @@ from .forecast import (
     release_allocation,
 )
 from .held_back import QueuePosition
-from .queue_messages import ForecastStart, TicketStatus
+from .queue_messages import EvictionCost, ForecastStart, TicketStatus
 from .queue_plan import QueuePlan
 from .queue_ticket import QueueTicket
 
@@ -42,8 +42,8 @@ def ticket_status(plan: QueuePlan, ticket: QueueTicket, now: float) -> TicketSta
     claim_starts = plan.forecast.starts_to_report(ticket, position)
     starts = _count_claims_by_start_time(claim_starts, now)
 
-    # If the request must wait, explain why. Prefer a message that names the workers that could be evicted for it.
-    eviction_set = plan.forecast.workers_to_evict(ticket, position)
+    # If the request must wait, explain why. Prefer a message that names the work that could be evicted for it.
+    eviction_set = plan.forecast.work_to_evict(ticket, position)
     eviction_reason = reason = ""
     if fitting_count != ticket.size:
         eviction_reason = _explain_wait_for_eviction(plan, ticket, eviction_set)
@@ -62,17 +62,18 @@ def ticket_status(plan: QueuePlan, ticket: QueueTicket, now: float) -> TicketSta
         unused_s=0.0 if eviction_set is None else eviction_set.seconds_since_last_use(now),
         may_evict=bool(eviction_reason),
         behind=_describe_blocking_jobs(plan, ticket, position),
+        cost=EvictionCost() if eviction_set is None else eviction_set.cost,
     )
 
 
 def _explain_wait_for_eviction(plan: QueuePlan, ticket: QueueTicket, eviction_set: EvictionSet | None) -> str:
-    """Returns a message that names the on-demand workers that a request is waiting for, or "" if there are none."""
+    """Returns a message that names the work for whose eviction a request is waiting, or "" if there is none."""
     if eviction_set is not None and eviction_set.candidates:
-        return eviction_set.message_naming_awaited_workers
+        return eviction_set.message_naming_awaited_work
     # No worker can be evicted for this request yet. But a job may evict a worker that has been idle for long
     # enough, so look for workers that could become evictable in that way.
     position = plan.position(ticket)
-    later_set = plan.forecast.workers_to_evict(ticket, position, as_worker=True)
+    later_set = plan.forecast.work_to_evict(ticket, position, as_worker=True)
     return describe_wait_for_idle_workers(later_set) if later_set is not None and later_set.candidates else ""
 
 
@@ -88,15 +89,15 @@ def _describe_blocking_jobs(plan: QueuePlan, ticket: QueueTicket, position: Queu
 
     # The search for workers to evict also answers the question of which jobs must end. So wrap each job as an
     # `EvictionCandidate`. No job is actually evicted.
-    job_claims = plan.forecast.claims_expected_to_end()
+    evictable = [copy for candidate in plan.forecast.eviction_candidates(ticket, position) for copy in candidate.copies]
+    evictable_fences = {copy.fence for copy in evictable}
+    job_claims = (claim for claim in plan.forecast.claims_expected_to_end() if claim.fence not in evictable_fences)
     jobs = [_wrap_job_as_eviction_candidate(plan, claim) for claim in job_claims]
 
-    # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
-    freed_by_workers = (worker.amounts for worker in plan.forecast.eviction_candidates(ticket, position))
-    free_resources = reduce(release_allocation, freed_by_workers, position.free_resources_until(math.inf))
-    blocking = EvictionSet.choose_workers_to_evict(
-        free_resources, jobs, lambda stock: plan.resources.fits(stock, ticket.request, 1)
-    )
+    # Assume that all evictable work has stopped, and find the jobs that would still be in the way.
+    freed_by_evictions = (copy.amounts for copy in evictable)
+    free_resources = reduce(release_allocation, freed_by_evictions, position.free_resources_until(math.inf))
+    blocking = EvictionSet.choose(free_resources, jobs, lambda stock: plan.resources.fits(stock, ticket.request, 1))
     if blocking is None:
         return ""
     descriptions = [job.text for job in blocking.candidates[:_MAX_BLOCKERS_NAMED]]
@@ -104,10 +105,8 @@ def _describe_blocking_jobs(plan: QueuePlan, ticket: QueueTicket, position: Queu
 
 
 def _wrap_job_as_eviction_candidate(plan: QueuePlan, claim: Claim) -> EvictionCandidate:
-    name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
-    description = f"{name} of {claim.user or claim.uid}"
     end = predict_claim_end(claim, plan.resources.devices, plan.now)
-    return EvictionCandidate(end.at, plan.now, end.amounts, description, is_evictable=False)
+    return EvictionCandidate(end.at, plan.now, end.amounts, claim.work_and_user, is_evictable=False)
 
 
 def _explain_why_waiting(plan: QueuePlan, ticket: QueueTicket, fitting_count: int) -> str:
@@ -180,7 +179,8 @@ def explain_reserved_for_others(
         return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
     # A request ahead in the queue is the cause. Name the first such request that has a reservation or an offer.
-    blocker = next(plan.position(ticket).entries_with_offer_or_reservation(), None)
+    position = plan.position_of_newcomer(request) if ticket is None else plan.position(ticket)
+    blocker = next(position.entries_with_offer_or_reservation(), None)
     message = _KEPT_FOR_OLDER_WAITER if ticket is None else _RESERVED_FOR_WAITER_AHEAD
     if blocker is None:
         return message

@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...protocol.on_demand import EVICTED
+from ...protocol.evictions import EVICTED
 from ...protocol.worker_labels import ADVICE, MISTAKE, REVISION
 from .events import ActionOutbox, SupervisorEvent, describe_worker, failure_event
 from .node_failures import NodeFailureTracker

@@ -26,7 +26,7 @@ _POLL_INTERVAL_SECONDS = 0.25
 _CANCEL_TIMEOUT_SECONDS = 30.0
 
 
-def _find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableRow]:
+def find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableRow]:
     """Returns the waiting requests, followed by the claims, that have the job id `target`, for all users.
 
     The id of an array job also matches its tasks. An id without `@NODE` matches that job number on every node.
@@ -49,7 +49,7 @@ def is_admin_naming_other_users_job(agent: JobClient, target: JobId) -> bool:
     A job is active if it has a claim or a waiting request.
     """
     with contextlib.suppress(ShoalError):
-        rows = _find_job_waiters_and_claims(agent, target) if agent.hello()["level"] == "admin" else []
+        rows = find_job_waiters_and_claims(agent, target) if agent.hello()["level"] == "admin" else []
         return bool(rows) and not any(map(belongs_to_current_user, rows))
     return False
 
@@ -60,7 +60,7 @@ def other_users_job_hint(agent: JobClient, target: JobId) -> str | None:
     Returns None unless the job has claims or waiting requests, and all of them belong to other users.
     """
     try:
-        rows = _find_job_waiters_and_claims(agent, target)
+        rows = find_job_waiters_and_claims(agent, target)
         is_admin = agent.hello()["level"] == "admin"
     except ShoalError:
         return None
@@ -77,7 +77,7 @@ def cancel_job_of_other_user(agent: JobClient, target: JobId, user: str | None) 
 
     If `user` is None, exactly one user must have a job with this id.
     """
-    rows = [row for row in _find_job_waiters_and_claims(agent, target) if user in (None, row["user"])]
+    rows = [row for row in find_job_waiters_and_claims(agent, target) if user in (None, row["user"])]
     owners = sorted({row["user"] for row in rows})
     if not owners:
         raise NoMatch(f"{user} has no job {target} that runs or waits in line", hint="shoal claims --all lists the ids")
@@ -122,7 +122,7 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
                 "is_ending": is_still_stopping,
             }
         time.sleep(_POLL_INTERVAL_SECONDS)
-        rows = _find_job_waiters_and_claims(agent, target)
+        rows = find_job_waiters_and_claims(agent, target)
 
 
 def cancel_all_work_of_user(agent: JobClient, user: str) -> tuple[list[Answer], int]:
