@@ -24,8 +24,8 @@ class Installation:
         (directory / "ssh").chmod(0o755)
         self.variables = environment(SHOAL_SSH=str(directory / "ssh"), XDG_STATE_HOME=str(directory / "home"))
         self.variables.pop("SSH_AUTH_SOCK", None)
-        self._python = ("env", f"PYTHONPATH={self._site}", sys.executable)
-        self.command = (*self._python, "-m", "shoal.agent.cli")
+        self.python = ("env", f"PYTHONPATH={self._site}", sys.executable)
+        self.command = (*self.python, "-m", "shoal.agent.cli")
 
     def install(self, release):
         source = ROOT if release == TODAY else unpacked(release) / "shoal"
@@ -34,7 +34,7 @@ class Installation:
             (self._site / "new").replace(self._site / "shoal" / package)
         for name in ("__init__.py", "__main__.py"):
             shutil.copy(source / "agent" / "top_level" / name, self._site / "shoal")
-        assert_loads(self._python, release)
+        assert_loads(self.python, release)
 
     def shoal(self, agent, *words, fails=False, **variables):
         done = subprocess.run(
