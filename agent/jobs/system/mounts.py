@@ -1,4 +1,4 @@
-"""Tells whether a folder is on a file system that several machines may share."""
+"""Reads the table of mounts, and tells whether a folder is on a file system that several machines may share."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable
+from typing import Literal, NamedTuple
 
 from . import processes
 
@@ -15,14 +16,43 @@ _SHARED_TYPE = (
 )
 
 
-def mounts_in(mountinfo: bytes) -> list[tuple[bytes, bytes]]:
-    """Returns the mount point and the type of each line of /proc/PID/mountinfo."""
-    rows = (line.split(b" ") for line in mountinfo.split(b"\n") if line)
-    return [(unescape_mount_point(row[4]), row[row.index(b"-") + 1]) for row in rows]
+class MountEntry(NamedTuple):
+    """One line of /proc/PID/mountinfo; see proc(5)."""
+
+    mount_id: int
+    device: int
+    point: bytes
+    kind: bytes
+    is_writable: bool
+    """True if neither the mount nor its file system is read-only."""
+    is_slave: bool
+    """True if the mount receives the mount events of another, as in a service's private namespace."""
 
 
-def unescape_mount_point(point: bytes) -> bytes:
-    return re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), point) if b"\\" in point else point
+def read_mounts(pid: int | Literal["self"] = "self") -> list[MountEntry]:
+    """Returns the mounts that a process sees, or [] if it is hidden or the system has no /proc."""
+    return parse_mountinfo(processes.read_proc_file(pid, "mountinfo"))
+
+
+def parse_mountinfo(mountinfo: bytes) -> list[MountEntry]:
+    # A carriage return in a name is not escaped, and a source may be empty. So split only at single separators.
+    return [_parse_line(line.split(b" ")) for line in mountinfo.split(b"\n") if line]
+
+
+def _parse_line(fields: list[bytes]) -> MountEntry:
+    mount_id, _parent, device, _root, point, mount_options, *rest = fields
+    separator = rest.index(b"-")
+    kind, _source, file_system_options = rest[separator + 1 : separator + 4]
+    if b"\\" in point:
+        point = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), point)
+    return MountEntry(
+        mount_id=int(mount_id),
+        device=os.makedev(*map(int, device.split(b":"))),
+        point=point,
+        kind=kind,
+        is_writable=mount_options.startswith(b"rw") and file_system_options.startswith(b"rw"),
+        is_slave=any(tag.startswith(b"master:") for tag in rest[:separator]),
+    )
 
 
 def is_shared(real_path: bytes, mounts: Iterable[tuple[bytes, bytes]]) -> bool:
@@ -33,7 +63,7 @@ def is_shared(real_path: bytes, mounts: Iterable[tuple[bytes, bytes]]) -> bool:
 
 def is_on_network_file_system(path: bytes) -> bool:
     if sys.platform == "linux":
-        return is_shared(os.path.realpath(path), mounts_in(processes.read_proc_file("self", "mountinfo")))
+        return is_shared(os.path.realpath(path), ((mount.point, mount.kind) for mount in read_mounts()))
     from . import psutil_fallback
 
     return is_shared(os.path.realpath(path), psutil_fallback.mounts())

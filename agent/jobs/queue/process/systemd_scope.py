@@ -18,6 +18,7 @@ from ....errors import UsageError
 from ...detached import logout
 from ...detached.systemd_tools import command_output, command_prefix_for_new_systemd_scope
 from ...system import processes, state_dirs
+from ...system.mounts import MountEntry, read_mounts
 from ..files import connect_to_queue, peer_pid
 
 _SCOPE_VARIABLE = "SHOAL_QUEUE_SCOPE"
@@ -159,24 +160,17 @@ def _has_private_mounts(pid: int) -> bool:
 
     Only root may read /proc/1/ns, so this compares the ids of the root mounts, which differ between namespaces.
     """
-    own = _root_mountinfo_fields(pid)
-    if init_mount := _root_mountinfo_fields(1):
-        return own[:1] != init_mount[:1]
+    own = _root_mount(pid)
+    if init_mount := _root_mount(1):
+        return own is None or own.mount_id != init_mount.mount_id
     # Process 1 cannot be inspected if /proc is mounted with hidepid. In that case, check whether the root is a slave
-    # mount (`master:`), which is how systemd sets up a service's private mounts.
-    return any(field.startswith(b"master:") for field in own)
+    # mount, which is how systemd sets up a service's private mounts.
+    return own is not None and own.is_slave
 
 
-def _root_mountinfo_fields(pid: int) -> list[bytes]:
-    """Returns the fields of the mountinfo line for `/`, or [] for a hidden process.
-
-    The first field is the mount's id; see proc(5).
-    """
-    for line in processes.read_proc_file(pid, "mountinfo").splitlines():
-        fields = line.split()
-        if fields[4:5] == [b"/"]:
-            return fields
-    return []
+def _root_mount(pid: int) -> MountEntry | None:
+    """Returns the mount at `/`, or None for a hidden process."""
+    return next((mount for mount in read_mounts(pid) if mount.point == b"/"), None)
 
 
 def _command_prefix_for_user_systemd() -> list[str]:

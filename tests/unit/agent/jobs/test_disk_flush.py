@@ -17,6 +17,7 @@ from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.keeper.process import _KeeperLoop
 from shoal.agent.jobs.model.keeper_messages import FAILED, LOST, TIMEOUT, CopyEnded, CopyStarted
 from shoal.agent.jobs.model.spec import CopyLaunch, JobTerms
+from shoal.agent.jobs.system.mounts import parse_mountinfo
 
 from tests.deadlines import PATIENCE
 
@@ -38,13 +39,13 @@ DONE = CopyEnded(code=0, wall_ms=1)
 
 
 def test_only_writable_local_disks_are_found():
-    disks = find_local_disks(MOUNTS)
+    disks = find_local_disks(parse_mountinfo(MOUNTS))
     assert list(disks.values()) == [[b"/"], [b"/my data", b"/again"], [b"/pool"]]
     assert os.makedev(8, 1) in disks
 
 
 def test_mount_point_may_contain_a_carriage_return():
-    (disk,) = find_local_disks(b"2 1 8:1 / /data\r rw - ext4 /dev/sda1 rw\n").values()
+    (disk,) = find_local_disks(parse_mountinfo(b"2 1 8:1 / /data\r rw - ext4 /dev/sda1 rw\n")).values()
     assert disk == [b"/data\r"]
 
 

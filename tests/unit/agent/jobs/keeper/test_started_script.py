@@ -7,7 +7,7 @@ import pytest
 from shoal.agent.errors import Refused
 from shoal.agent.jobs.keeper import started_script
 from shoal.agent.jobs.model.spec import CopyLaunch, JobTerms
-from shoal.agent.jobs.system.mounts import is_shared, mounts_in
+from shoal.agent.jobs.system.mounts import is_shared, parse_mountinfo
 
 
 @pytest.fixture
@@ -66,8 +66,9 @@ def test_the_innermost_mount_says_whether_a_folder_is_shared():
         "/pool": "fuse.mergerfs",
         "/s": "fuse.sshfs",
     }
-    mounts = mounts_in(
+    entries = parse_mountinfo(
         "".join(f"1 1 0:1 / {point} rw shared:1 - {kind} x rw\n" for point, kind in types.items()).encode()
     )
+    mounts = [(entry.point, entry.kind) for entry in entries]
     paths = (b"/home", b"/home/ann", b"/s/a", b"/home2", b"/home/ann/own disk/p", b"/pool/a")
     assert [is_shared(path, mounts) for path in paths] == [True, True, True, False, False, False]
