@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from ...capabilities.support.timed_waits import wait_for_future
 from ..client.client import Client
+from ..client.dual_block import DualContextManager
 from ..client.host_loop import EventLoopThreadBridge, create_thread_bridge_to_running_loop
 from ..client.loops.in_thread import start_in_thread
 from ..client.protocol import ENDING_SECONDS
@@ -47,29 +48,19 @@ class AsyncSupervisor:
         return await self._loop.wait_for_result(start_in_thread(_THREAD_NAME, lambda: self._supervisor.wait(timeout)))
 
 
-class SupervisorContextManager:
+class SupervisorContextManager(DualContextManager[Supervisor, AsyncSupervisor]):
     """Runs a supervisor in a `with` or `async with` block, using the embedded agent or else the agent's socket."""
 
     def __init__(self, embedded: _EmbeddedClient | None, socket_path: str, /, **arguments: Any) -> None:
         self._embedded = embedded
         self._socket_path = socket_path
         self._arguments = arguments
-        self._block = self._run_supervisor(None, Future())
-        self._async_block = self._run_supervisor_async()
+        super().__init__(self._run_supervisor(None, Future()), self._run_supervisor_async())
 
     def __enter__(self) -> Supervisor:
         if self._embedded is not None and self._embedded.is_in_loop():
             raise UsageError("this supervisor would block the agent's event loop", hint="use async with")
-        return self._block.__enter__()
-
-    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
-        self._block.__exit__(*exception)
-
-    async def __aenter__(self) -> AsyncSupervisor:
-        return await self._async_block.__aenter__()
-
-    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
-        await self._async_block.__aexit__(*exception)
+        return super().__enter__()
 
     @contextlib.contextmanager
     def _run_supervisor(self, loop: EventLoopThreadBridge | None, abandoned: Future[None]) -> Generator[Supervisor]:
