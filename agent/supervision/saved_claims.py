@@ -8,14 +8,13 @@ The file has a list of [CLAIM_ID, NODE_ID, NODE_NAME, AGENT_ADDRESS, SURVIVAL_SE
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from ...capabilities.support.atomic_files import write_atomically
 from ..jobs.system import state_dirs
-from ..node.state.file_access import write_json_atomically
 from .core.values import WorkerClaim
 
 
@@ -52,11 +51,7 @@ class SavedClaimsFile:
             return
         rows = [[*saved.claim, saved.agent_address, saved.survival_s] for saved in claims]
         state_dirs.make_private_directory(str(self.path.parent))
-        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            write_json_atomically(directory, self.path.stem, json.dumps(rows).encode())
-        finally:
-            os.close(directory)
+        write_atomically(self.path, json.dumps(rows).encode(), 0o600)
 
 
 def _parse_row(row: list[Any]) -> SavedClaim:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import attrs
 
+from ....capabilities.support.atomic_files import write_atomically
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import key_id, key_text, parse_key
@@ -26,7 +27,7 @@ from ...config.sources import FALLBACK_LINE, MAIN_FILE, RawSetting, find_config_
 from ...errors import BadConfiguration, NoPermission
 from ...node.keys.configured_keys import KEYS_FILE
 from ...node.keys.store import StoredKeys
-from ...service.file_writing import make_directory, write_temporary_sibling
+from ...service.file_writing import make_directory
 from .checks import check_writable, run_as_service_user
 from .places import NodeDirectories, service_uid_and_gid
 
@@ -250,9 +251,13 @@ def _write_with_backup(path: Path, text: str, mode: int, owner: tuple[int, int] 
 
     Yields one message for the user about the backup, if there is one, and another about the new file.
     """
-    temporary_path = write_temporary_sibling(path, text, mode, owner)
-    backup_messages = [*_rename_to_backup(path)]
-    temporary_path.replace(path)
+    backup_messages: list[str] = []
+
+    def keep_backup() -> None:
+        backup_messages.extend(_rename_to_backup(path))
+
+    make_directory(path.parent)
+    write_atomically(path, text.encode(), mode, owner=owner, before_rename=keep_backup)
     yield from (*backup_messages, f"written    {path}")
 
 

@@ -14,10 +14,10 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
+from ....capabilities.support.atomic_files import write_atomically
 from ....capabilities.support.paths import is_present
 from ... import __version__
 from ...errors import Refused, ShoalError
@@ -95,7 +95,7 @@ class UserUnit:
         return CommandStack.from_json(path.read_bytes(), str(path)) if is_present(path) else CommandStack()
 
     def store_commands(self, stack: CommandStack) -> None:
-        _write_file_atomically(self._folder / _COMMANDS_FILE, stack.to_json())
+        _write_text(self._folder / _COMMANDS_FILE, stack.to_json())
 
     def enable(self) -> None:
         """Writes the start script and the unit file, and enables the unit without starting it."""
@@ -110,11 +110,11 @@ class UserUnit:
         if sys.flags.ignore_environment:
             # Pass on Python's -E flag, so that a job queue process that the unit starts also ignores PYTHONHOME.
             argv.insert(1, "-E")
-        _write_file_atomically(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
+        _write_text(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
 
         is_proxy = self.name.startswith("shoal-proxy-")
         unit_text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if is_proxy else "")
-        _write_file_atomically(_home_directory() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
+        _write_text(_home_directory() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
         systemctl("enable", self._service)
         # Sync the directory, so that the symlink from `systemctl enable` is on disk.
         sync_directory(str(_home_directory() / _UNIT_DIRECTORY / "default.target.wants"))
@@ -225,17 +225,8 @@ def _home_directory() -> Path:
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
-def _write_file_atomically(path: Path, text: str, mode: int = 0o600) -> None:
-    """Replaces a file atomically, so that a power cut leaves either the old content or the new content."""
+def _write_text(path: Path, text: str, mode: int = 0o600) -> None:
+    """Replaces a file atomically, and creates its folder if that is missing."""
     make_private_directory(str(path.parent))
-    descriptor, temporary_path = tempfile.mkstemp(dir=path.parent, prefix=".")
-    try:
-        with open(descriptor, "wb") as file:  # noqa: PTH123 - no path
-            os.fchmod(descriptor, mode)
-            file.write(os.fsencode(text))
-            file.flush()
-            os.fsync(descriptor)
-        Path(temporary_path).replace(path)
-    finally:
-        Path(temporary_path).unlink(missing_ok=True)
-    sync_directory(str(path.parent))
+    # Two installs of one service may run at once.
+    write_atomically(path, os.fsencode(text), mode, draft_name=f".{path.name}.{os.urandom(6).hex()}")

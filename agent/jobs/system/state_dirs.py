@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import os
 
+from ....capabilities.support.atomic_files import sync_directory as sync_directory  # noqa: PLC0414 - one of this module's helpers
 from ...errors import StateUnusable
 
 # Seconds for which finished jobs, workers' default logs and empty default logs are kept.
@@ -83,14 +83,3 @@ def try_lock(descriptor: int) -> bool:
     except BlockingIOError:
         return False
     return True
-
-
-def sync_directory(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # EINVAL: this file system cannot flush a directory; see fsync(2)
-            raise
-    finally:
-        os.close(descriptor)

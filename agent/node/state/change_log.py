@@ -9,14 +9,16 @@ version of the state file.
 Only `directory.py` uses this module.
 """
 
+import contextlib
 import errno
 import hashlib
 import json
 import os
 from typing import Any, NamedTuple
 
+from ....capabilities.support.atomic_files import create_anew
 from ... import forks
-from .file_access import create_private_file, remove_file
+from .file_access import FILE_MODE
 
 
 class LoggedChanges(NamedTuple):
@@ -37,13 +39,14 @@ class ChangeLog:
 
     def __init__(self, dir_fd: int, name: str, token: str) -> None:
         draft = f".{change_log_file_name(name)}.draft"
-        self._fd = forks.close_fd_in_children(create_private_file(dir_fd, draft))
+        self._fd = forks.close_fd_in_children(create_anew(draft, FILE_MODE, dir_fd=dir_fd))
         try:
             self._write_line(token)
             os.replace(draft, change_log_file_name(name), src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         except OSError:
             self.close()
-            remove_file(dir_fd, draft)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(draft, dir_fd=dir_fd)
             raise
 
     def append(self, value: Any) -> bool:

@@ -27,6 +27,7 @@ from shoal.agent.node.claims.ledger import ClaimLedger
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state import directory
 from shoal.agent.node.state.change_log import ChangeLog
+from shoal.capabilities.support.atomic_files import write_atomically
 
 CONFIG, SOCKET, CALL, VICTIMS = sys.argv[1:]
 TTL = 1000
@@ -73,7 +74,7 @@ def with_step_before_each_line(write):
     def trace(frame, event, _arg):
         if event == "line":
             step("before " + linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip())
-        return trace if frame.f_code is write.__code__ else None
+        return trace if frame.f_code in (write.__code__, write_atomically.__code__) else None
 
     def wrapped(*args, **keywords):
         # The wrapped function also saves other state, so trace it only when it saves claims. Its second argument is

@@ -61,7 +61,8 @@ def test_install_syncs_each_file_to_disk_before_renaming_it_into_place(installer
     def fsync(descriptor):
         status = os.fstat(descriptor)
         assert status.st_ino not in {path.stat().st_ino for path in paths if path.exists()}
-        flushed.append((status.st_ino, status.st_size))
+        if not os.path.isdir(descriptor):  # noqa: PTH112 - no path
+            flushed.append((status.st_ino, status.st_size))
 
     monkeypatch.setattr(os, "fsync", fsync)
     installer.install(files())
