@@ -1,7 +1,7 @@
 """Bounds on a GPU's advertised size, such as `gpu_vram_mb>=24G`.
 
-A card that is sold as 24 GB has a little less than 24 GiB. As for `--gpu-memory 24G`, its size is rounded up to whole
-GiB. The result is an ordinary bound in MiB, and is printed and sent as one, so agents of any release agree on it.
+A card that is sold as 24 GB has less than 24 GiB. As for `--gpu-memory 24G`, its memory is rounded up to the size that
+it is sold as. The result is an ordinary bound in MiB, and is printed and sent as one, so agents agree on it.
 """
 
 from __future__ import annotations
@@ -17,6 +17,20 @@ MIB_PER_GIB = 1024
 GPU_SIZE_KEYS = frozenset(("gpu_vram_mb", "gpu_vram_max_mb", "gpu_vram_total_mb", "gpu_memory_mb"))
 GPU_SIZE_FIELDS = frozenset(("vram_mb", "memory_mb"))
 _ADVERTISED_SIZE = re.compile(r"([2-9]|[1-9][0-9]{1,2})\s?G", re.IGNORECASE)
+# Maps each size in GB that some cards miss by a GiB or more to the least that they offer, rounded up to GiB. ECC takes
+# a sixteenth of GDDR memory, and the driver keeps some more: a T4 has 15360 MiB, an L4 23034, and an L40S 46068. No
+# ratio would do, because it would let a full 24 GiB pass for 25G.
+_LEAST_GIB_BY_SOLD_SIZE = {16: 15, 20: 19, 24: 23, 32: 30, 48: 45, 96: 95, 141: 140, 180: 179, 288: 277}
+
+
+def whole_gib(size_mb: int) -> int:
+    return -(-size_mb // MIB_PER_GIB)
+
+
+def advertised_size(size_mb: int) -> int:
+    """Returns the size in GB that a card with this many MiB is sold as."""
+    gib = whole_gib(size_mb)
+    return next((sold for sold, least in _LEAST_GIB_BY_SOLD_SIZE.items() if least <= gib <= sold), gib)
 
 
 class AdvertisedBound:
@@ -57,7 +71,11 @@ def with_advertised_size(bound: MinInt | MaxInt, sign: str, typed: str) -> MinIn
     size = _ADVERTISED_SIZE.fullmatch(typed)
     if size is None or sign not in (">=", "<"):
         return bound
-    largest_below = (int(size[1]) - 1) * MIB_PER_GIB
+    least_gib = int(size[1])
+    # A sum is no card's size: three cards of 10 GB must not pass for 32G.
+    if bound.key != "gpu_vram_total_mb":
+        least_gib = _LEAST_GIB_BY_SOLD_SIZE.get(advertised_size(least_gib * MIB_PER_GIB), least_gib)
+    largest_below = (least_gib - 1) * MIB_PER_GIB
     if sign == ">=":
         return MinAdvertisedSize(bound.key, largest_below + 1, bound)
     return MaxAdvertisedSize(bound.key, largest_below, bound)

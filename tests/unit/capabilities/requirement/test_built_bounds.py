@@ -4,6 +4,7 @@ import pickle
 
 import pytest
 from shoal.capabilities import CapabilityError, DeviceGroup, NodeCapabilities, PlacementRequirement, parse_requirement
+from shoal.capabilities.requirement.advertised_sizes import advertised_size
 from shoal.capabilities.requirement.digest import digest_text
 
 NEW = PlacementRequirement()
@@ -50,12 +51,31 @@ def test_number_without_one_meaning_is_refused(build, advice):
         build()
 
 
-@pytest.mark.parametrize(("size_mb", "sold_as"), [(24564, 24), (24126, 24), (24576, 24), (81080, 80), (143771, 141)])
+REPORTED_MB_BY_SOLD_SIZE = {
+    2: [1998], 11: [10989, 11264], 12: [11441], 16: [14912, 15360, 16376], 20: [19190, 20475], 22: [22528],
+    24: [22593, 23034, 24564, 24576], 32: [30712, 32480], 40: [40960], 48: [45459, 46068, 49140], 80: [81080],
+    96: [97887], 141: [143157, 143771], 180: [183359], 288: [284208],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("size_mb", "sold_as"), [(mb, sold) for sold, sizes in REPORTED_MB_BY_SOLD_SIZE.items() for mb in sizes]
+)
 def test_advertised_size_takes_the_card_that_is_sold_as_it(size_mb, sold_as):
     card = NodeCapabilities({"gpu_vram_mb": size_mb}, [DeviceGroup(kind="gpu", vram_mb=size_mb)])
     for form in "gpu_vram_mb>={}G", "gpu[vram_mb >= {} g]", "not gpu_vram_mb<{}G", "gpu_vram_mb {}G..999G":
         holds = [card.satisfies(parse_requirement(form.format(size))) for size in (sold_as, sold_as + 1)]
         assert holds == [True, False], form
+
+
+def test_bound_holds_exactly_for_the_cards_that_are_sold_as_at_least_its_size():
+    for size in range(2, 300):
+        (term,) = parse_requirement(f"gpu_vram_mb>={size}G").constraints
+        assert advertised_size(term.bound - 1) < size <= advertised_size(term.bound)
+
+
+def test_sum_of_cards_is_not_rounded_to_the_size_of_one():
+    assert not NodeCapabilities({"gpu_vram_total_mb": 3 * 10240}).satisfies(parse_requirement("gpu_vram_total_mb>=32G"))
 
 
 def test_other_units_and_other_labels_stay_exact():
@@ -64,7 +84,7 @@ def test_other_units_and_other_labels_stay_exact():
 
 def test_advertised_size_is_sent_as_a_plain_bound_and_keeps_its_digest():
     parsed = parse_requirement("gpu_vram_mb>=24G, (gpu[vram_mb<48G] | not gpu_memory_mb>=141G)")
-    assert str(parsed) == "gpu_vram_mb>=23553, (gpu[vram_mb<=48128] | not gpu_memory_mb>=143361)"
+    assert str(parsed) == "gpu_vram_mb>=22529, (gpu[vram_mb<=45056] | not gpu_memory_mb>=142337)"
     assert {parsed, parse_requirement(str(parsed)), PlacementRequirement.from_wire(parsed.to_wire())} == {parsed}
     for each in parsed, pickle.loads(pickle.dumps(parsed)):
         assert digest_text(each.constraints) == "gpu_vram_mb>=24576, (gpu[vram_mb<=49151] | not gpu_memory_mb>=143872)"
