@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from .dates import comparable_pairs, compares_dates, is_year_first, year_first_readings
 from .forms import Form
 from .label_text import TRUTH_WORDS
 from .labels import form_of_key, key_suggests_version, lookup_label
@@ -79,6 +80,9 @@ def compare(key: str, sign: str, wanted: str, label: str) -> bool | None:
     if label.isdecimal() and wanted.isdecimal() and (label + wanted).isascii():  # every reading agrees on these
         return _OPERATORS[sign](int(label), int(wanted))
 
+    if not holds_versions(key) and compares_dates(wanted, label):
+        return _compare_dates(sign, wanted, label)
+
     bound, actual = read_amount(wanted), read_amount(label)
     is_measure = form_of_key(key) is Form.DECIMAL
     if bound and actual and not holds_versions(key):
@@ -136,6 +140,14 @@ def _compare_amounts(key: str, sign: str, wanted: Amount, label: Amount) -> set[
     return {_OPERATORS[sign](*numbers) for numbers in in_common_unit(key, label, wanted)}
 
 
+def _compare_dates(sign: str, wanted: str, label: str) -> bool | None:
+    """Compares a label with a date. A word such as `never` satisfies no bound, but `June 2027` is undecided."""
+    if not any(map(str.isdigit, label)):
+        return False
+    readings = {_compare_versions(sign, *pair) for pair in comparable_pairs(wanted, label)}
+    return readings.pop() if len(readings) == 1 else None
+
+
 def _compare_versions(sign: str, wanted: str, label: str, *, is_series: bool = False) -> bool:
     """Compares two versions. With `is_series`, dotted numbers such as 6.1 stand for all versions 6.1.x."""
     start, actual = version_key(wanted), version_key(label)
@@ -156,14 +168,16 @@ def _compare_versions(sign: str, wanted: str, label: str, *, is_series: bool = F
 def shape_and_rank(key: str, label: str) -> tuple[str, Any]:
     """Returns a label's place in an index. Among labels of one shape, every reading orders them by their rank.
 
-    The shape is "" for a label that is related to other values in some further way: a list, a word such as `yes`, or a
-    pre-release, which is below its series and yet in it.
+    The shape is "" for a label that is related to other values in some further way: a list, a word such as `yes`, a
+    pre-release, which is below its series and yet in it, or a date that ends with its year.
     """
     if "," in label or label.lower() in TRUTH_WORDS:
         return "", label
     version = version_key(label)
     if version and holds_versions(key) and version[1][0] < (0,):
         return "", label
+    if year_first_readings(label):
+        return ("date", version) if is_year_first(label) else ("", label)
     if amount := read_amount(label):
         # Hide the digits of the number, but keep the count of its decimals: versions order 0.3 and 0.25 the other way.
         return _FIRST_NUMBER.sub(lambda number: "#" + "#" * len(number[1] or ""), label, count=1), amount.number

@@ -1,4 +1,4 @@
-"""Finds an exclusion that leaves out no node because its value has another letter case, or a typing error."""
+"""Finds an exclusion that leaves out no node because its value has another case, other zeros, or a typing error."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ from .spellings import with_value_replaced
 # Maximum number of terms that are remembered for one label, so that a client cannot fill the memory.
 _MAX_CACHED_EXCLUSIONS = 64
 _WILDCARDS = re.compile(r"([*?]+)")
+# Matches the place before a number, with any zeros that pad it. Zeros after a decimal point are no padding.
+_PADDING = re.compile(r"(?<![0-9.,])0*(?=[0-9])")
 
 
 def missed_value_error(term: Constraint, terms: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
@@ -89,7 +91,7 @@ def _spelling_of(key: str, word: str, values: LabelValues) -> str:
 
 
 def _values_meant_by(typed: str, values: LabelValues) -> Iterator[str]:
-    """Yields the values, and items of lists, that `typed` misses by its case or by a slip. None if a node has it."""
+    """Yields the values, and items of lists, that `typed` misses by case, zeros or a slip. None if a node has it."""
     if typed in values or typed in values.words:
         return
     if (lower := typed.lower()) in values.lower_text:
@@ -98,7 +100,20 @@ def _values_meant_by(typed: str, values: LabelValues) -> Iterator[str]:
         if typed in items:
             return
         yield from sorted(item for item in items if item.lower() == lower)
+    yield from _values_with_other_padding(typed, values)
     yield from near_misses(typed, values.words)
+
+
+def _values_with_other_padding(typed: str, values: LabelValues) -> list[str]:
+    """Returns the values that differ from `typed` only by leading zeros or case, as `r1` does from `r01`."""
+    pieces = _PADDING.split(typed.lower())
+    if len(pieces) == 1:
+        return []
+    pattern = re.compile("0*".join(map(re.escape, pieces)), re.IGNORECASE)
+    if not (typed.isdecimal() or pattern.search(values.lower_text)):  # a quick test that rules out most labels
+        return []
+    items = {item.strip() for value in values for item in str(value).split(",")}
+    return [] if typed in items else sorted(filter(pattern.fullmatch, items))
 
 
 def _pattern_case_error(glob: Glob, terms: Sequence[Constraint], values: LabelValues) -> UnclearRequirement | None:

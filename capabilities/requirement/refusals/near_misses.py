@@ -28,6 +28,7 @@ def _is_at_most_one_slip_apart(first: str, second: str) -> bool:
     """Returns True if at most one character is added or changed, or two neighbours are swapped.
 
     A changed last character does not count, because it tells the members of a series apart: `us-east-b`, `us-east-c`.
+    Nor does a changed first one, which mostly makes another word: `draining`, `training`.
     """
     if first[:1] != second[:1] and first[-1:] != second[-1:]:  # a quick test that rules out most pairs
         return False
@@ -37,4 +38,4 @@ def _is_at_most_one_slip_apart(first: str, second: str) -> bool:
     if len(short) != len(long):
         return short == long[1:]
     is_swap = short[:2] == long[1::-1] and short[2:] == long[2:]
-    return is_swap or (len(short) > 1 and short[1:] == long[1:])
+    return is_swap or (at > 0 and len(short) > 1 and short[1:] == long[1:])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from ...values.comparison import holds_versions, label_as_text
+from ...values.dates import compares_dates
 from ...values.errors import UnclearRequirement
 from ...values.forms import Form
 from ...values.labels import form_of_key, is_node_key
@@ -53,6 +54,8 @@ def explain_undecided(failing: FailingTerm) -> tuple[str, str]:
         label = next((item for item in items if term.compare_item(Unquoted(text), item) is None), label)
     wanted, amount = read_amount(text), read_amount(label)
     leave_out = f"add {key} not in ({format_value(key, actual)}) to leave such nodes out"
+    if term.sign in BOUND_SIGNS and not holds_versions(key) and compares_dates(text, label):
+        return "they are not both clear dates", f"write both as YYYY-MM-DD, or {leave_out}"
     if wanted is None or amount is None or holds_versions(key):
         return "the label is not one number or version", f"write {key}={quote(label)}, or {leave_out}"
     is_bound = term.sign in BOUND_SIGNS

@@ -10,7 +10,7 @@ from ...values.forms import Form
 from ...values.labels import NODE_STATES
 from ...values.quoting import quote
 from ...values.synonyms import native_value
-from ..advertised_sizes import GPU_SIZE_KEYS, MIB_PER_GIB
+from ..advertised_sizes import GPU_SIZE_KEYS, MIB_PER_GIB, advertised_size, whole_gib
 from ..form_terms import (
     ADDRESS,
     PRODUCT_KEYS,
@@ -32,6 +32,12 @@ from .spellings import is_exclusion, product_hint, with_value_replaced
 _ID_DIGITS = 32
 # Maps the names of 32-bit architectures that also name a family to the family's 64-bit architecture.
 _FAMILIES = {"arm": "arm64", "x86": "amd64"}
+# Maps everyday names of a platform to the values of `os` and `arch`. Unlike `macos`, they are not translated, so that
+# agents of every release agree on what a requirement matches.
+_NICKNAMES = {
+    "os": dict.fromkeys(("mac", "macosx", "mac-os", "mac_os", "apple"), "darwin") | {"win": "windows"},
+    "arch": {"x86-64": "amd64", "armv8": "arm64", "aarch": "arm64", "riscv": "riscv64", "risc-v": "riscv64"},
+}
 # The Ints that stand for versions which nobody means, such as 0.13 or 1.24. The parser makes 99 and 199 of `<1` and
 # `<2`, and 1, 100 and 101 of lower bounds that ask for any version. CUDA's headers write 12.4 as 12040.
 _IMPOSSIBLE_VERSION_INTS = (range(2, 99), range(102, 199), range(10_000, 30_000))
@@ -56,17 +62,33 @@ def platform_error(term: Constraint, terms: Sequence[Constraint], nodes: KnownNo
     """Returns an error for a platform that no node has, if its name also means one that some have: `arch!=x86`."""
     if term.key not in ("arch", "os"):
         return None
-    inside, key = unwrap_negation(term), term.key
-    text, *more = inside.texts if isinstance(inside, FormTerm) else map(str, exact_values(inside) or [""])
-    meant_key, value = (key, _FAMILIES.get(text.lower())) if key == "arch" else ("distro", text.lower())
-    if more or value in (None, "linux") or native_value(key, text) in nodes.values(key):
-        return None
-    # `arch=arm | arch=arm64` shows that the user tells them apart.
-    if value not in nodes.values(meant_key) or sum(other.key == meant_key for other in terms) > 1:
-        return None
-    hint = "write " + with_value_replaced(term, text, value).replace(key, meant_key, 1)
-    problem = f"no known node has {key}={text}, but some have {meant_key}={value}"
-    return UnclearRequirement(problem, hint + ("; the 32-bit ones are armv7 and i686" if key == "arch" else ""))
+    key, texts = term.key, _compared_texts(term)
+    named = {(other.key, native_value(other.key, text)) for other in terms for text in _compared_texts(other)}
+    for text in texts:
+        meant_key, value = _platform_meant_by(key, text.lower())
+        if not value or native_value(key, text) in nodes.values(key) or value not in nodes.values(meant_key):
+            continue
+        # `arch=arm | arch=arm64` and `arch in (arm, arm64)` show that the user tells them apart.
+        if (meant_key, value) in named or (meant_key != key and len(texts) > 1):
+            continue
+        hint = "write " + with_value_replaced(term, text, value).replace(key, meant_key, 1)
+        hint += "; the 32-bit ones are armv7 and i686" if text.lower() in _FAMILIES else ""
+        return UnclearRequirement(f"no known node has {key}={text}, but some have {meant_key}={value}", hint)
+    return None
+
+
+def _compared_texts(term: Constraint) -> list[str]:
+    inside = unwrap_negation(term)
+    return inside.texts if isinstance(inside, FormTerm) else _exact_texts(inside)
+
+
+def _platform_meant_by(key: str, word: str) -> tuple[str, str]:
+    """Returns the key and value that a word after `arch` or `os` may stand for. The value is "" if there is none."""
+    if word in _NICKNAMES[key]:
+        return key, _NICKNAMES[key][word]
+    if key == "arch":
+        return key, _FAMILIES.get(word, "")
+    return "distro", "" if word == "linux" else word
 
 
 def exact_gpu_size_error(term: Constraint, _: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
@@ -74,7 +96,8 @@ def exact_gpu_size_error(term: Constraint, _: Sequence[Constraint], nodes: Known
     key = term.key
     for size in exact_values(term) if key in GPU_SIZE_KEYS else ():
         if type(size) is int and size % MIB_PER_GIB == 0 and size not in nodes.values(key):
-            smaller = [each for each in nodes.values(key) if type(each) is int and 0 < size - each < MIB_PER_GIB]
+            rounded = whole_gib if key == "gpu_vram_total_mb" else advertised_size
+            smaller = [each for each in nodes.values(key) if type(each) is int and rounded(each) * MIB_PER_GIB == size]
             if smaller:
                 sizes = f"{key} {size // MIB_PER_GIB}G..{size // MIB_PER_GIB}G"
                 hint = f"write not {sizes}" if is_exclusion(term) else f"write {sizes}"

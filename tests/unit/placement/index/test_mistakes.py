@@ -129,12 +129,67 @@ def test_exclusion_is_accepted_if_it_leaves_out_the_near_value_too_or_a_node_has
     ("word", "is_near"),
     [
         *((word, True) for word in ("ofice", "offfice", "foffice", "ffice", "offic", "offices", "ofifce")),
-        *((word, True) for word in ("offiec", "fofice", "uffice", "OFFICE")),
-        *((word, False) for word in ("office", "offica", "ofiec", "office2", "officials", "")),
+        *((word, True) for word in ("offiec", "fofice", "ozfice", "OFFICE")),
+        *((word, False) for word in ("office", "offica", "uffice", "ofiec", "office2", "officials", "")),
     ],
 )
-def test_near_miss_is_one_edit_or_swap_but_no_changed_last_letter(word, is_near):
+def test_near_miss_is_one_edit_or_swap_but_no_changed_first_or_last_letter(word, is_near):
     assert near_misses(word, ["office", "lab"]) == ["office"] * is_near
+
+
+OTHERS = (
+    node("a1", os="darwin", arch="arm64", rack="r1", row=7, bay="B-007", gpu_vram_mb=23034, zone="west", training=True),
+    node("b1", os="linux", arch="amd64", rack="r10", row=8, bay="B-070", gpu_vram_mb=8192, zone="east", price="1.5"),
+)
+
+
+@pytest.mark.parametrize(
+    "requirement",
+    [
+        "os!=mac", "os!=Mac", "os not in (windows, mac)", "os!=mac, os!=windows", "arch!=arm", "arch!=armv8",
+        "arch not in (arm, riscv64)", "arch!=arm, arch!=s390x", "rack!=r01", "rack not in (R001, r3)", "row!=07",
+        "bay!=B-7", "node.name!=a01", "gpu_vram_mb!=24G",
+    ],
+)  # fmt: skip
+def test_exclusion_in_an_everyday_spelling_is_refused_with_one_that_excludes_the_node(requirement):
+    with pytest.raises(UnclearRequirement) as refused:
+        found(requirement, OTHERS)
+    assert found(re.split(", or |;", refused.value.hint.removeprefix("write "))[0], OTHERS) == "b1"
+
+
+@pytest.mark.parametrize("requirement", ["!draining", "zone!=test", "rack!=r100", "row!=70", "price not in (1.05)"])
+def test_other_word_or_number_is_no_near_miss(requirement):
+    assert found(requirement, OTHERS) == "a1 b1"
+
+
+@pytest.mark.parametrize(
+    ("label", "bound", "nodes"),
+    [
+        ("30.06.2027", ">2027-01-09", "a"),
+        ("01.02.2027", ">2027-01-09", "a"),
+        ("6/30/2027", "<2027-01-09", ""),
+        ("01/02/2027", "<2027-03", "a"),
+        ("30.06.2026", "<=2026", "a"),
+        ("2026-12-31", ">09.01.2027", ""),
+        ("2027/06/30", ">=2027-06-30", "a"),
+        ("never", ">2027-01-09", ""),
+        ("3.2.2024", ">=3.1", "a"),
+    ],
+)
+def test_dates_compare_by_their_day(label, bound, nodes):
+    assert found(f"until{bound}", [node("a", until=label)]) == nodes
+
+
+@pytest.mark.parametrize(
+    ("label", "bound"),
+    [
+        *((label, "2027-01-09") for label in ("01/02/2027", "June 2027", "30.06.27", 20260630)),
+        ("30.06.2026", "1.1.2027"),
+    ],
+)
+def test_unclear_date_is_refused_with_its_cause(label, bound):
+    with pytest.raises(UnclearRequirement, match="not both clear dates"):
+        found(f"until>{bound}", [node("a", until=label)])
 
 
 def test_library_matches_a_users_label_by_type_without_a_refusal():
