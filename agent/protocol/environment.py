@@ -22,10 +22,22 @@ _GPU_SELECTION_VARIABLES = frozenset({
     "GGML_VK_VISIBLE_DEVICES", "DRI_PRIME",
 })  # fmt: skip
 
+SHARE_VARIABLES = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false", "TF_FORCE_GPU_ALLOW_GROWTH": "true"}
+"""The variables of a share of a GPU. They keep JAX and TensorFlow from taking most of the card at their start."""
+# A user who has set one of these has chosen how much JAX takes.
+_JAX_FRACTION_VARIABLES = frozenset({"XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION"})
+# The environment variable that names those `SHARE_VARIABLES` which shoal has set, and not the user.
+_SHARE_MARK_VARIABLE = "SHOAL_SHARE_VARIABLES"
+
 ALLOWED_CLAIM_VARIABLES = _GPU_SELECTION_VARIABLES | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS_VARIABLE}
-"""The allowlist of environment variables that a claim may set through its field `env`."""
-_GPU_VARIABLES = (ALLOWED_CLAIM_VARIABLES | {"CUDA_DEVICE_ORDER"}) - {_THREADS_VARIABLE}
-NOT_INHERITED = _GPU_SELECTION_VARIABLES | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS_VARIABLE}
+"""The allowlist of environment variables that a claim may set through its field `env`, besides `SHARE_VARIABLES`."""
+_GPU_VARIABLES = (ALLOWED_CLAIM_VARIABLES | {"CUDA_DEVICE_ORDER", *SHARE_VARIABLES}) - {_THREADS_VARIABLE}
+NOT_INHERITED = _GPU_SELECTION_VARIABLES | {
+    "GPU_DEVICE_ORDINAL",
+    "SHOAL_GPU_UUIDS",
+    _CLAIMED_THREADS_VARIABLE,
+    _SHARE_MARK_VARIABLE,
+}
 """The variables that a job does not inherit, mainly those that hold an earlier selection of GPUs.
 
 GPU libraries apply several selections on top of each other, so an inherited selection could hide the claimed GPU.
@@ -37,8 +49,8 @@ JOB_PORTS = 20000, 29999
 def build_claim_environment(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment for a program that runs under the claim: `inherited`, restricted to the claimed GPUs.
 
-    If the user has set OMP_NUM_THREADS, that value is kept. If the claim has no `env`, for example because it was
-    refused, the result equals `inherited`.
+    The user's own OMP_NUM_THREADS and `SHARE_VARIABLES` are kept. If the claim has no `env`, for example because it
+    was refused, the result equals `inherited`.
     """
     if not claim.get("env"):
         return dict(inherited)
@@ -57,6 +69,11 @@ def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
     # Drop OMP_NUM_THREADS if it is empty or was set by an enclosing claim. Keep a value that the user chose.
     if kept.get(_THREADS_VARIABLE) in ("", inherited.get(_CLAIMED_THREADS_VARIABLE)):
         kept.pop(_THREADS_VARIABLE, None)
+    # Drop what an enclosing share has set, unless the user has changed it since.
+    for name in SHARE_VARIABLES.keys() & inherited.get(_SHARE_MARK_VARIABLE, "").split(","):
+        for spelling in (name, _APPTAINER_PREFIX + name):
+            if kept.get(spelling) == SHARE_VARIABLES[name]:
+                del kept[spelling]
     # An empty GGML_VK_VISIBLE_DEVICES means that the parent job's claim hid all Vulkan GPUs. That claim also set
     # OLLAMA_VULKAN, so remove that variable too.
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":
@@ -66,7 +83,7 @@ def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
 
 
 def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment variables to set for a claim: its GPU selection and its number of threads.
+    """Returns the environment variables to set for a claim: its GPU selection, its threads, and those of a share.
 
     `base_environment` is the inherited environment, already cleared of the variables of any enclosing claim. An
     OMP_NUM_THREADS in that environment takes precedence over the claim's value.
@@ -78,7 +95,17 @@ def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[st
         assigned[_CLAIMED_THREADS_VARIABLE] = assigned[_THREADS_VARIABLE]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
     assigned |= _build_cuda_visible_devices_variables(claim)
+    assigned |= _build_share_variables(claim, base_environment)
     return assigned | {_APPTAINER_PREFIX + name: value for name, value in assigned.items() if name in _GPU_VARIABLES}
+
+
+def _build_share_variables(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the `SHARE_VARIABLES` that the claim has and the user has not chosen, with the mark that names them."""
+    chosen = {name.removeprefix(_APPTAINER_PREFIX) for name, value in base_environment.items() if value}
+    if chosen & _JAX_FRACTION_VARIABLES:
+        chosen.add("XLA_PYTHON_CLIENT_PREALLOCATE")
+    variables = {name: value for name, value in SHARE_VARIABLES.items() if name in claim["env"] and name not in chosen}
+    return variables | {_SHARE_MARK_VARIABLE: ",".join(variables)} if variables else {}
 
 
 def _build_cuda_visible_devices_variables(claim: Mapping[str, Any]) -> dict[str, str]:

@@ -127,6 +127,20 @@ int nvmlDeviceGetGraphicsRunningProcesses_v3(Gpu gpu, unsigned *count, Process *
     return processes(gpu, "drawing", count, to);
 }
 
+/* The first call asks for the size. A process without load is left out. */
+typedef struct { unsigned pid; Bytes time; unsigned sm, others[3]; } Load;
+int nvmlDeviceGetProcessUtilization(Gpu gpu, Load *to, unsigned *count, Bytes since) {
+    char list[1024] = "", *rest = list;
+    CHECK(gpu);
+    if (!to) return *count = 100, TOO_SMALL;
+    text(gpu, "loads", list, sizeof list);
+    for (*count = 0; *rest; ++*count) {
+        long pid = strtol(rest, &rest, 10), percent = strtol(rest, &rest, 10);
+        to[*count] = (Load){pid, since + 1, percent};
+    }
+    return *count ? 0 : NOT_FOUND;
+}
+
 typedef struct { unsigned char cluster[16]; int status; unsigned clique; unsigned char state; } Fabric;
 static int fabric(Gpu gpu, Fabric *to) { return to->status = number(gpu, "fabric_status"), to->state = number(gpu, "fabric"), 0; }
 int nvmlDeviceGetGpuFabricInfo(Gpu gpu, Fabric *to) { CHECK(gpu); return fabric(gpu, to); }

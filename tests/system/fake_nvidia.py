@@ -31,6 +31,7 @@ def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
     - `reserved`: the MiB that the driver reserves
     - `mig`: a list of MIG slices, each described as a GPU; `instance` is a slice's GPU instance id
     - `processes`, `drawing`: the compute and the graphics processes, as lists of [pid, MiB]; -1 MiB means unknown
+    - `loads`: the utilisation that each process causes, as a list of [pid, percent]
     - `bus`, `switch`: the numbers of the GPU's PCI bus and PCIe switch
     - `links`: the index of the GPU at the other end of each NVLink
     - `context_error`: CUDA's error code for creating a context; -1 crashes the process
@@ -69,7 +70,7 @@ def _format_properties(owner, facts):
         elif key == "links":
             # Each NVLink gets a line with the device number of the GPU at its other end.
             yield from (f"{owner}.link{index} {card + 1}" for index, card in enumerate(value))
-        elif key in ("processes", "drawing"):
+        elif key in ("processes", "drawing", "loads"):
             yield f"{owner}.{key} {' '.join(f'{pid} {size}' for pid, size in value)}"
         elif value is not None:
             yield f"{owner}.{key} {value}"

@@ -16,7 +16,7 @@ from ....capabilities.gpu_check import user_names
 from ....capabilities.support.phrases import format_mb
 from ...errors import BadFrame
 from ...node.claims.claim import Claim
-from ...node.claims.gpu_use import Shortage
+from ...node.claims.gpu_use import FilledShare
 from ...protocol.frames import FrameReader
 from ...protocol.keeper_socket import keeper_address, peer_uid
 from ..agent_handle import AgentHandle
@@ -70,7 +70,7 @@ async def _read_use_from_keeper(node_id: str, claim: Claim) -> Answer:
     return {}
 
 
-async def _describe_shortage(shortage: Shortage) -> str:
+async def _describe_shortage(shortage: FilledShare) -> str:
     uids = {process.uid for process in shortage.outsiders if process.uid is not None}
     names = await trio.to_thread.run_sync(user_names, uids, abandon_on_cancel=True)
     holders = [

@@ -17,7 +17,6 @@ from typing import NamedTuple
 import attrs
 
 from ....capabilities.gpu_check import GpuUser
-from ....placement.resources.demand import MILLI_PER_UNIT
 from ..gpus import GpuDevice
 from .claim import Claim
 from .gpu_attribution import ProcessOwners, allowed_gpu_memory_mb, put_and_evict_oldest, total_memory_mb
@@ -31,7 +30,7 @@ _MIN_MEASURED_FRACTION = 0.8
 _RECENT_SHORTAGE_SECONDS = 15.0
 
 
-class Shortage(NamedTuple):
+class FilledShare(NamedTuple):
     """Says that others have left only `available_mb` of a GPU for a share, which is less than its size.
 
     `overusers` are the claims above their shares, each with the MiB that it holds. `outsiders` have no claim.
@@ -54,18 +53,20 @@ class ClaimGpuUse:
     _total_s: float = 0.0
     _measured_s: float = 0.0
     _percent_s: float = 0.0
-    _shortage: Shortage | None = None
+    _shortage: FilledShare | None = None
     _shortage_at: float = -math.inf
 
     @property
     def mean_percent(self) -> int | None:
-        is_known = self._measured_s > 0 and self._measured_s >= _MIN_MEASURED_FRACTION * self._total_s
+        # A job is said to have done nothing only if all of its time was measured.
+        min_measured_s = _MIN_MEASURED_FRACTION * self._total_s if self._percent_s else self._total_s
+        is_known = self._measured_s > 0 and self._measured_s >= min_measured_s
         return round(self._percent_s / self._measured_s) if is_known else None
 
-    def recent_shortage(self, now: float) -> Shortage | None:
+    def recent_shortage(self, now: float) -> FilledShare | None:
         return self._shortage if now <= self._shortage_at + _RECENT_SHORTAGE_SECONDS else None
 
-    def record_shortage(self, shortage: Shortage, now: float) -> None:
+    def record_shortage(self, shortage: FilledShare, now: float) -> None:
         self._shortage, self._shortage_at = shortage, now
 
     def record_utilisation(self, percent_by_gpu: Sequence[int | None], now: float) -> None:
@@ -104,7 +105,9 @@ class GpuUseMeter:
 
         newly_above: list[Claim] = []
         for fence, (claim, gpus) in gpus_by_fence.items():
-            use = self._use_by_fence.get(fence) or ClaimGpuUse(sampled_at=claim.granted_at or now)
+            use = self._use_by_fence.get(fence) or ClaimGpuUse(
+                sampled_at=now if claim.granted_at is None else claim.granted_at
+            )
             put_and_evict_oldest(self._use_by_fence, fence, use)
             use.record_utilisation([_utilisation(claim, device, owners) for device, owners in gpus], now)
             use.overuse_mb = max(_overuse_mb(claim, device, owners) for device, owners in gpus)
@@ -117,14 +120,10 @@ class GpuUseMeter:
         return newly_above
 
 
-def _is_share(claim: Claim) -> bool:
-    return claim.gpu_milli < MILLI_PER_UNIT
-
-
 def _utilisation(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> int | None:
     """Returns the percentage of the GPU's time that the claim uses, or None if the driver's figures do not tell."""
     of_card, processes = device.condition.utilisation, device.condition.processes
-    if not _is_share(claim) or of_card in (None, 0):
+    if not claim.is_share or of_card in (None, 0):
         return of_card
     if not processes:  # The driver may list none, as under WSL.
         return of_card if len(owners.claims) == 1 else None
@@ -139,14 +138,14 @@ def _utilisation(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> int 
 
 def _overuse_mb(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> int:
     allowed_mb = allowed_gpu_memory_mb(claim, device)
-    if not (_is_share(claim) and allowed_mb):
+    if not (claim.is_share and allowed_mb):
         return 0
     return max(0, total_memory_mb(owners.descendants.get(claim.fence, ())) - allowed_mb)
 
 
-def _find_shortage(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> Shortage | None:
+def _find_shortage(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> FilledShare | None:
     """Returns who keeps the claim from getting all the memory of its share, or None if nobody is known to."""
-    if not _is_share(claim) or device.used_mb is None or claim.fence in owners.uncertain_fences:
+    if not claim.is_share or device.used_mb is None or claim.fence in owners.uncertain_fences:
         return None
     free_mb = max(0, (device.group.memory_mb or 0) - device.used_mb)
     available_mb = free_mb + total_memory_mb(owners.presumed.get(claim.fence, ()))
@@ -158,4 +157,4 @@ def _find_shortage(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> Sh
         if other is not claim and _overuse_mb(other, device, owners)
     ]
     outsiders = [process for process in owners.unclaimed if process.computes]
-    return Shortage(device.index, available_mb, overusers, outsiders) if overusers or outsiders else None
+    return FilledShare(device.index, available_mb, overusers, outsiders) if overusers or outsiders else None

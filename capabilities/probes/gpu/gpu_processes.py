@@ -16,6 +16,8 @@ MAX_USERS = 64
 # Maximum number of ancestors to look up for a process. A job's process tree is only a few levels deep.
 _MAX_ANCESTORS = 16
 _PPID_AND_UID = re.compile(r"^PPid:\s+([0-9]{1,10})$.*?^Uid:\s+([0-9]{1,10})", re.MULTILINE | re.DOTALL)
+# Matches the status of a process that has a second pid, in a pid namespace of its own.
+_HAS_INNER_PID = re.compile(r"^NSpid:\t[0-9]+\t[0-9]", re.MULTILINE)
 
 
 def read_gpu_processes(
@@ -34,19 +36,26 @@ def read_gpu_processes(
 
 
 def _read_gpu_process(probe: ProbeRun, pid: int, gpu_bytes: int | None, *, computes: bool, draws: bool) -> GpuUser:
-    parent, uid = _parent_pid_and_uid(probe, pid)
+    status = _read_status(probe, pid)
+    parent, uid = _parent_pid_and_uid(status)
     ancestry = [pid]
     while parent > 1 and len(ancestry) <= _MAX_ANCESTORS:
         ancestry.append(parent)
-        parent, _ = _parent_pid_and_uid(probe, parent)
+        parent, _ = _parent_pid_and_uid(_read_status(probe, parent))
     name = valid_name_or_none(probe.read_line(f"/proc/{pid}/comm", quiet=ANY_ERROR))
     memory_mb = None if gpu_bytes is None else gpu_bytes // MIB
-    return GpuUser(pid, memory_mb, computes, uid, tuple(ancestry), draws, name)
+    return GpuUser(
+        pid, memory_mb, computes, uid, tuple(ancestry), draws, name, is_contained=bool(_HAS_INNER_PID.search(status))
+    )
 
 
-def _parent_pid_and_uid(probe: ProbeRun, pid: int) -> tuple[int, int | None]:
+def _read_status(probe: ProbeRun, pid: int) -> str:
+    return probe.read_text(f"/proc/{pid}/status", quiet=ANY_ERROR) or ""
+
+
+def _parent_pid_and_uid(status: str) -> tuple[int, int | None]:
     """Returns a process's parent pid and its own uid, or (0, None) if it has exited or is in another container."""
-    found = _PPID_AND_UID.search(probe.read_text(f"/proc/{pid}/status", quiet=ANY_ERROR) or "")
+    found = _PPID_AND_UID.search(status)
     return (int(found[1]), int(found[2])) if found else (0, None)
 
 

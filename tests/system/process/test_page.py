@@ -133,6 +133,17 @@ def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, age
     shows(browser, "#facts", f"pid {os.getpid()}")
 
 
+def test_a_share_that_is_exceeded_names_its_user(browser, agents, directory):
+    driver = FakeDriver(directory / "driver", gpu("GPU-0"))
+    agent = agents("real", api={"http": "127.0.0.1:0"}, detect={"enabled": True}).start(**driver.environment).ready()
+    reserve(agent, "small", gpu_memory="10GiB")
+    driver.set(gpu("GPU-0", used=30_720, utilisation=97, processes=[[os.getpid(), 30_720]]))
+    browser.open(f"http://{agent.status()['http'][1]}/")
+    shows(browser, ".gpu .warn", f"{USER}: 20 GiB above its share")
+    open_details(browser)
+    shows(browser, "#facts", "%, 20 GiB above its share")
+
+
 @pytest.mark.long
 def test_status_page_shows_cordoned_and_dead_nodes_live(page, cluster):
     assert texts(page, "#counts, #link") == ["2 alive", "live"]

@@ -99,6 +99,8 @@ const CLAIM_COLUMNS = {
   Note: (claim) => joinNonEmpty([formatJob(claim), claim.note]),
   Holds: (claim) => formatHeldResources([claim]),
   GPUs: (claim) => claim.gpus.join(", "),
+  "GPU use": (claim) =>
+    joinNonEmpty([claim.gpu_use_percent != null && `${claim.gpu_use_percent}%`, formatClaimWarnings(claim)], ", "),
   For: (claim) => claim.since_s != null && formatDuration(claim.since_s),
   "Ends in": (claim) => claim.ends_s != null && formatDuration(claim.ends_s),
   Id: (claim) => claim.claim_id,

@@ -59,6 +59,10 @@ function gpuCell(n, gpu) {
     gpu.state === "shared" && names && h("span.what", names),
     h("span.what", detailByState[gpu.state] || "\u00a0"),
     unique(claims.map(workerOf)).some(isAvoidedByProxy) && h("span.what.warn", "avoided"),
+    // An idle GPU is reported once below, and not for each of its shares.
+    ...claims
+      .filter((claim) => (idle ? formatOveruse(claim) : formatClaimWarnings(claim)))
+      .map((claim) => h("span.what.warn", `${userOf(claim)}: ${formatClaimWarnings(claim)}`)),
     idle
       ? h("span.what.warn", idle)
       : ends.length > 0 &&

@@ -3,7 +3,7 @@ import pickle
 import pytest
 from shoal.agent.client.claim import Claim, set_received_claim_attributes
 from shoal.agent.node.gpus import GpuDevice, gpu_visibility_env_vars
-from shoal.agent.protocol.environment import ALLOWED_CLAIM_VARIABLES, build_claim_environment
+from shoal.agent.protocol.environment import ALLOWED_CLAIM_VARIABLES, SHARE_VARIABLES, build_claim_environment
 from shoal.capabilities import DeviceGroup
 
 CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}
@@ -56,3 +56,29 @@ def test_claimed_gpus_override_inherited_apptainer_gpu_variables():
     found = build_claim_environment(claim, {"APPTAINERENV_HIP_VISIBLE_DEVICES": "0", "APPTAINERENV_OWN": "1"})
     passed = {name.partition("_")[2]: value for name, value in found.items() if name.startswith("APPTAINERENV_")}
     assert passed == {"CUDA_VISIBLE_DEVICES": "3", "CUDA_DEVICE_ORDER": "PCI_BUS_ID", "OWN": "1"}
+
+
+SHARE = {"env": CLAIM["env"] | SHARE_VARIABLES}
+JAX, TENSORFLOW = SHARE_VARIABLES
+
+
+@pytest.mark.parametrize(
+    ("own", "in_share"),
+    [
+        ({}, SHARE_VARIABLES),
+        ({JAX: "true"}, SHARE_VARIABLES | {JAX: "true"}),
+        ({JAX: "false"}, SHARE_VARIABLES),
+        ({"XLA_PYTHON_CLIENT_MEM_FRACTION": ".1"}, {TENSORFLOW: "true"}),
+        ({"XLA_CLIENT_MEM_FRACTION": ".1"}, {TENSORFLOW: "true"}),
+    ],
+)
+def test_share_sets_what_the_user_has_not_chosen_and_passes_on_only_the_users_choice(own, in_share):
+    made = build_claim_environment(SHARE, own)
+    assert {name: made[name] for name in SHARE_VARIABLES if name in made} == in_share
+    assert made[f"APPTAINERENV_{TENSORFLOW}"] == "true"
+    assert build_claim_environment(CLAIM, made) == build_claim_environment(CLAIM, own)
+    assert build_claim_environment(SHARE, made) == made
+
+
+def test_value_that_the_user_sets_inside_a_share_is_passed_on():
+    assert build_claim_environment(CLAIM, build_claim_environment(SHARE, {}) | {JAX: "true"})[JAX] == "true"

@@ -111,3 +111,20 @@ def test_desktop_gpu_memory_under_wsl_keeps_its_last_value_while_a_job_runs(is_o
     device = GpuDevice(0, DeviceGroup(kind="gpu", vram_mb=80_000), used_mb=7700, condition=condition)
     owners.attribute_gpu_use(attrs.evolve(device, used_mb=1700, condition=Condition(has_display=True)), [], 0)
     assert owners.attribute_gpu_use(device, claims, 1700).graphics_mb == desktop_mb
+
+
+@pytest.mark.parametrize(
+    ("outsider", "foreign_mb"),
+    [
+        (process(9, 7000, BOB), 7000),
+        (process(9, 7000, 1_500_000_000), 7000),
+        (process(9, 7000, OLLAMA), 0),
+        (process(9, 7000, 61_200), 0),
+        (process(9, 7000, BOB)._replace(is_contained=True), 0),
+    ],
+    ids=["a colleague", "a user of a directory service", "a daemon", "a dynamic user", "a container"],
+)
+def test_another_persons_program_does_not_hide_behind_a_share_that_is_still_loading(outsider, foreign_mb):
+    card = Card()
+    card.see([A])
+    assert card.see([A], outsider) == foreign_mb

@@ -1,5 +1,6 @@
 import pynvml
 import pytest
+from shoal.capabilities.gpu_check import measure_gpus
 from shoal.capabilities.probes.gpu.nvml_session import count_visible_devices
 from shoal.capabilities.survey import detect
 from shoal.capabilities.values.devices import DeviceGroup
@@ -310,3 +311,30 @@ def test_gpus_not_passed_to_a_container_are_not_reported_missing(detected):
 def test_gpu_bound_to_vfio_is_not_reported_missing(detected):
     bus = pci("0000:01:00.0", "0x10de", "0x030200", "nvidia") | pci("0000:02:00.0", "0x10de", "0x030200", "vfio-pci")
     assert detected({**gpus(1), **bus})["gpu_missing_count"] == 0
+
+
+def numa_node(number, total_gib, cache_gib, cpus=""):
+    sizes = {"MemTotal": total_gib, "Active(anon)": 1, "Active(file)": 1, "Inactive(file)": cache_gib - 1}
+    meminfo = "".join(f"Node {number} {name}: {gib << 20} kB\n" for name, gib in sizes.items())
+    return {
+        f"/sys/devices/system/node/node{number}/{name}": text
+        for name, text in (("meminfo", meminfo), ("cpulist", f"{cpus}\n"))
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "more", "used_gib"),
+    [
+        ("NVIDIA GH200 480GB", {}, 10),
+        ("NVIDIA GH200 480GB", numa_node(2, 95, 5), 40),
+        ("NVIDIA GB200", numa_node(2, 95, 5) | {"nvml:nvmlDeviceGetNumaNodeId(0)": 2}, 35),
+        ("NVIDIA H200", {}, 40),
+    ],
+    ids=["one node of its size", "two such nodes", "the driver names the node", "the node is other memory"],
+)
+def test_page_cache_in_the_memory_of_a_coherent_gpu_counts_as_free(fake_machine, name, more, used_gib):
+    memory = {"nvmlDeviceGetMemoryInfo(0)": {"total": 96 * GIB, "free": 56 * GIB}, "nvmlDeviceGetUUID(0)": "GPU-a"}
+    machine = fake_machine(gpus(1, name, **memory) | numa_node(0, 96, 20, "0-71") | numa_node(1, 95, 30) | more)
+    scanned = detect(machine.reader, machine.facades).gpus
+    measured = measure_gpus(scanned, machine.reader, machine.facades).values()
+    assert [gpu.used_mb >> 10 for gpu in (*scanned, *measured)] == [used_gib] * 2
