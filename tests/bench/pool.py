@@ -1,4 +1,4 @@
-"""Measures pools with the runtime of docs/guides/own-runtime.md, and the test cluster. It takes about two minutes.
+"""Measures pools with the runtime of docs/guides/own-runtime.md, and the test cluster. It takes about three minutes.
 
     pool.py [--rounds 3] [--agents BIN]
 
@@ -6,7 +6,8 @@ Four agents run as processes with the default timers, three of them with a membe
 of another release for them. A caller on the fourth writes to one key of each slot all the time. A *stall* is the
 longest time between two replies for the key whose holder fails. A power cut is SIGSTOP for the agent, so that it
 answers nothing and refuses nothing, and SIGKILL for the member. Its floor is the time until the caller's agent declares
-the node dead. The store is in /dev/shm, so that the stalls do not include the disk's.
+the node dead. The store is in /dev/shm, so that the stalls do not include the disk's. For the warm rows,
+the same runtime has 30 slots that each load for 5 s, and the stall is the longest of all slots.
 
 The other rows use `shoal.testing.cluster`. The script prints each figure beside its limit, and exits with 1 if one is
 missed. The limits of times apply to an idle machine.
@@ -36,6 +37,7 @@ GUIDE = Path(__file__).parents[2] / "docs/guides/own-runtime.md"
 MEMBERS = "a", "b", "c"
 KEYS = [f"key{number}" for number in range(300)]
 IDLE_SECONDS, PATIENCE = 20, 90
+WARM_SLOTS, LOAD_SECONDS = 30, 5
 missed = []
 
 
@@ -71,9 +73,16 @@ def count_lost_writes(counts):
     return sum(later <= earlier for earlier, later in itertools.pairwise(counts))
 
 
+def read_the_guides_files():
+    return dict(re.findall(r"```python\n# (\w*counters\.py)\n(.*?)```", GUIDE.read_text(), re.DOTALL))
+
+
 def write_the_guides_files():
-    files = dict(re.findall(r"```python\n# (\w*counters\.py)\n(.*?)```", GUIDE.read_text(), re.DOTALL))
+    files = read_the_guides_files()
     Path("counters.py").write_text(files["counters.py"])
+    warm = files["counters.py"].replace("slots=3", f"slots={WARM_SLOTS}, warm=True").replace('"counters"', '"warm"')
+    load = f"    await asyncio.sleep({LOAD_SECONDS})\n    await slot.take_over()\n"
+    Path("warm.py").write_text(warm.replace("    db, counts =", f"{load}    db, counts ="))
     runtime = [line for line in files["counters.py"].splitlines() if line.strip()]
     # The secret has its definition, its check, and the `return` after the check.
     secret = [line for line in runtime if re.match(r"SECRET =|.*compare_digest| +return$", line)]
@@ -91,11 +100,9 @@ class Machine:
         self.agent = subprocess.Popen(self.command)
         self.member = None
 
-    def start_member(self):
+    def start_member(self, program="counters.py"):
         until(Path(self.socket).exists)
-        self.member = subprocess.Popen(
-            [sys.executable, "counters.py"], env=os.environ | {"SHOAL_API_SOCKET": self.socket}
-        )
+        self.member = subprocess.Popen([sys.executable, program], env=os.environ | {"SHOAL_API_SOCKET": self.socket})
 
     def kill_member(self):
         if self.member is not None:
@@ -176,6 +183,62 @@ async def measure_faults(machines, desk, rounds):
     report("  beyond its detection", beyond, 1, " s")
 
 
+async def measure_warm_moves(machines, desk):
+    add, replies = importlib.import_module("counters").add, {}
+
+    async def write(key):
+        while True:
+            count = await add(pool, key)
+            replies[key].append((time.monotonic(), count))
+            await asyncio.sleep(0.05)
+
+    def drain():
+        with Client(machines["a"].socket) as client:
+            client.drain()
+            client.wait_drained("a")
+            client.uncordon()
+
+    def restart_each():
+        for name in MEMBERS:
+            machines[name].member.terminate()
+            machines[name].member.wait()
+            machines[name].start_member("warm.py")
+            until(lambda name=name: name in {member.node for member in desk.workers("warm").supervisors})
+
+    async def stall_during(moves):
+        firsts = {key: len(answers) - 1 for key, answers in replies.items()}
+        await asyncio.to_thread(moves)
+        ended_at = time.monotonic()
+        await asyncio.to_thread(until, lambda: all(answers[-1][0] > ended_at for answers in replies.values()))
+        pairs = (pair for key, first in firsts.items() for pair in itertools.pairwise(replies[key][first:]))
+        return max(later[0] - earlier[0] for earlier, later in pairs)
+
+    for name in MEMBERS:
+        machines[name].kill_member()
+        machines[name].start_member("warm.py")
+    async with aio.Client(desk.socket_path) as shoal, shoal.pool("warm") as pool, asyncio.TaskGroup() as tasks:
+        keys = {(await pool.owner(key)).labels["shoal.slot"]: key for key in KEYS}
+        replies = {key: [] for key in keys.values()}
+        writers = [tasks.create_task(write(key)) for key in replies]
+        await asyncio.to_thread(until, lambda: all(replies.values()))
+        report(f"stall at a drain of warm slots that load for {LOAD_SECONDS} s", [await stall_during(drain)], 1, " s")
+        report("stall in their rolling restart", [await stall_during(restart_each)], 1, " s")
+        for writer in writers:
+            writer.cancel()
+    lost = sum(count_lost_writes(count for _, count in answers) for answers in replies.values())
+    report(f"acknowledged writes lost, of {sum(map(len, replies.values()))}", [lost], 0)
+
+
+def measure_owner(pool):
+    costs = []
+    for _ in range(5):
+        began = time.thread_time()
+        for key in KEYS * 50:
+            pool.owner(key)
+        costs.append(1e6 * (time.thread_time() - began) / (50 * len(KEYS)))
+    report("CPU time of `owner`", costs, 10, " µs")
+
+
 def measure_on_processes(python, rounds):
     with contextlib.ExitStack() as stack:
         ports, machines = free_ports(4), {}
@@ -196,14 +259,9 @@ def measure_on_processes(python, rounds):
         report("an idle member's share of a core", shares, 0.3, " %")
 
         with desk.pool("counters") as pool:
-            costs = []
-            for _ in range(5):
-                began = time.thread_time()
-                for key in KEYS * 50:
-                    pool.owner(key)
-                costs.append(1e6 * (time.thread_time() - began) / (50 * len(KEYS)))
-        report("CPU time of `owner`", costs, 10, " µs")
+            measure_owner(pool)
         asyncio.run(measure_faults(machines, desk, rounds))
+        asyncio.run(measure_warm_moves(machines, desk))
 
 
 def measure_moves():

@@ -29,17 +29,18 @@ TimeoutStopSec=120
 def machines(debian_tree, debian_package, network, tmp_path):
     """Boots a cluster whose machines share the folders /opt/libraries, with aiohttp, and /srv/chat, for the state."""
     libraries, state = tmp_path / "libraries", tmp_path / "state"
+    libraries.mkdir()
     state.mkdir()
     state.chmod(0o777)
     with contextlib.ExitStack() as running:
         machines = {}
         for name in NAMES:
-            libraries.mkdir(exist_ok=True)
-            options = f"--hostname={name}", f"--bind-ro={libraries}:/opt/libraries", f"--bind={state}:/srv/chat"
+            options = f"--bind-ro={libraries}:/opt/libraries", f"--bind={state}:/srv/chat"
             namespace = f"--network-namespace-path=/run/netns/{network.host(name).namespace}"
             machine = machines[name] = running.enter_context(
                 booted(debian_tree, tmp_path / f"{name}.log", *options, namespace)
             )
+            machine.run("hostname", name)
             shutil.copy(debian_package, machine.root / "shoal.deb")
             machine.run("dpkg", "--install", "/shoal.deb")
             machine.run("useradd", "--groups", "shoal", "chat")
