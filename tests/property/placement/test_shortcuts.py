@@ -48,6 +48,9 @@ from shoal.placement.search.candidates import candidates_of
 from shoal.placement.search.screening import NodeScreen, mask_taking_work
 
 NOW = 1000.0
+# A rule may need a rare request and node to exclude one, and each new field shifts all random choices. So the rounds go
+# on past the least number, until every rule has excluded a node.
+LEAST_ROUNDS, MOST_ROUNDS = 5, 100
 IDS = [f"{number:032x}" for number in range(160)]  # enough nodes for the index to form groups
 
 
@@ -242,7 +245,9 @@ def mask_of(view, test):
 
 def test_the_shortcut_of_each_rule_agrees_with_checking_every_node():
     never_failed = {rule.check.__name__ for rule in RULES if rule.shortcut is not None}
-    for view, situation in changing_cluster_and_requests(random.Random(1), rounds=5):
+    for step, (view, situation) in enumerate(changing_cluster_and_requests(random.Random(1), MOST_ROUNDS)):
+        if step >= LEAST_ROUNDS * len(FIELDS) and not never_failed:
+            break
         candidates = candidates_of(view)
         screen = NodeScreen(view, situation, None if situation.query else candidates)
         for rule in RULES:
