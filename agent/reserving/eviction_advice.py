@@ -48,7 +48,12 @@ async def with_advice_to_wait(
     with trio.move_on_after(_ANSWER_SECONDS):
         for part, status in zip(parts, await run_concurrently(parts[:_MAX_NODES_ASKED], ask), strict=False):
             if not isinstance(status, ShoalError) and status.cost.rank > EvictionRank.BEGUN:
-                advice = NodeRefusal(part.node, f"with `wait` (or --wait), the request {status.reason}")
-                others = (refusal for refusal in refused.refusals if refusal.node.node_id != part.node.node_id)
-                return refused._replace(refusals=(advice, *others))
+                return _with_line(refused, part.node, f"with `wait` (or --wait), the request {status.reason}")
     return refused
+
+
+def _with_line(refused: ReserveOutcome, node: NodeRecord, line: str) -> ReserveOutcome:
+    """Returns the refusal with `line` after the reason that the node has given, if it was asked."""
+    reasons = [refusal.reason for refusal in refused.refusals if refusal.node.node_id == node.node_id]
+    others = [refusal for refusal in refused.refusals if refusal.node.node_id != node.node_id]
+    return refused._replace(refusals=(NodeRefusal(node, "; ".join([*reasons[-1:], line])), *others))

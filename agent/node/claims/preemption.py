@@ -105,6 +105,14 @@ class Preemption:
                 if sum(senior.total_gpu_milli for senior in older) < self._guaranteed_milli:
                     older.append(claim)
 
+    def must_hold_back(self, request: ClaimRequest, now: float) -> bool:
+        """Returns True for a preemptible request just after a victim has stopped.
+
+        The request for which that victim was evicted may be absent for a moment, as while its queue sends it again. It
+        would then have to evict a second time.
+        """
+        return request.preemptible and now < self._victim_ended_at + SETTLE_SECONDS
+
     def rule_for(self, claim: Claim, now: float) -> EvictionRule | None:
         """Returns the first rule by which a claim may be evicted now, if a suitable request waits."""
         if claim.is_held or claim.is_stopping:

@@ -11,9 +11,9 @@ on its node within 10 s of the exit.
 import argparse
 import heapq
 import itertools
-import statistics
 from bisect import bisect
 from collections import Counter, deque
+from concurrent.futures import ProcessPoolExecutor
 from typing import NamedTuple
 
 import attrs
@@ -151,19 +151,29 @@ class IdealScheduler:
         return 0
 
 
-def mean_waits_in_minutes(runs):
-    tasks = [task for run in runs for task in run.tasks]
-    return [statistics.mean(task.waited / 60 for task in tasks if is_meant(task.job)) for is_meant in LAB_ROWS.values()]
+def simulate(name, seed, days, guarantee):
+    """Runs one simulation, and returns totals that can be added to those of other seeds."""
+    jobs = lab_jobs(seed, days, sum(NODES))
+    run = IdealScheduler(guarantee).run(jobs) if name == "ideal" else run_shoal(jobs, seed, guarantee)
+    totals = Counter(evictions=len(run.evictions), vain=run.count_vain_evictions())
+    totals["lost"] = sum(eviction.lost_gpu_s for eviction in run.evictions)
+    totals["work"] = sum(job.gpus * job.seconds for job in jobs)
+    for row, is_meant in LAB_ROWS.items():
+        waits = [task.waited for task in run.tasks if is_meant(task.job)]
+        totals["waited", row], totals["tasks", row] = sum(waits), len(waits)
+    report(f"{name}, seed {seed}", totals)
+    return totals
 
 
-def report(name, runs):
-    evictions = [eviction for run in runs for eviction in run.evictions]
-    lost = sum(eviction.lost_gpu_s for eviction in evictions)
-    work = sum(task.job.gpus * task.job.seconds for run in runs for task in run.tasks)
-    vain = sum(run.count_vain_evictions() for run in runs)
-    waits = ", ".join(f"{row}: {wait:.2f}" for row, wait in zip(LAB_ROWS, mean_waits_in_minutes(runs), strict=True))
+def mean_wait_in_minutes(totals, row):
+    return totals["waited", row] / totals["tasks", row] / 60
+
+
+def report(name, totals):
+    waits = "; ".join(f"{row}: {mean_wait_in_minutes(totals, row):.2f}" for row in LAB_ROWS)
+    lost = totals["lost"] / (totals["lost"] + totals["work"])
     print(
-        f"{name}: minutes of waiting: {waits}; {lost / (lost + work):.2%} lost; {vain} of {len(evictions)} vain",
+        f"{name}: minutes of waiting: {waits}; {lost:.2%} lost; {totals['vain']} of {totals['evictions']} vain",
         flush=True,
     )
 
@@ -175,20 +185,20 @@ def main():
     parser.add_argument("--guarantee", type=int, default=4)
     parser.add_argument("--only", choices=("shoal", "ideal"))
     given = parser.parse_args()
-    runs = {name: [] for name in ("ideal", "shoal") if given.only in (None, name)}
-    for seed in map(int, given.seeds.split(",")):
-        jobs = lab_jobs(seed, given.days, sum(NODES))
-        for name, results in runs.items():
-            is_ideal = name == "ideal"
-            results.append(
-                IdealScheduler(given.guarantee).run(jobs) if is_ideal else run_shoal(jobs, seed, given.guarantee)
-            )
-            report(f"{name}, seed {seed}", results[-1:])
-    for name, results in runs.items():
-        report(name, results)
-    if given.only is None:
-        pairs = zip(mean_waits_in_minutes(runs["shoal"]), mean_waits_in_minutes(runs["ideal"]), strict=True)
-        print("waits of shoal / ideal:", ", ".join(f"{real / ideal:.2f}" for real, ideal in pairs))
+    names, seeds = [given.only] if given.only else ["shoal", "ideal"], list(map(int, given.seeds.split(",")))
+    with ProcessPoolExecutor(len(seeds)) as processes:
+        runs = {
+            name: [processes.submit(simulate, name, seed, given.days, given.guarantee) for seed in seeds]
+            for name in names
+        }
+        totals = {name: sum((run.result() for run in runs[name]), Counter()) for name in names}
+    for name in names:
+        report(name, totals[name])
+    if not given.only:
+        ratios = (
+            mean_wait_in_minutes(totals["shoal"], row) / mean_wait_in_minutes(totals["ideal"], row) for row in LAB_ROWS
+        )
+        print("waits of shoal / ideal:", ", ".join(f"{ratio:.2f}" for ratio in ratios))
 
 
 if __name__ == "__main__":

@@ -26,6 +26,32 @@ def test_administrator_can_cancel_a_job_by_the_id_that_the_gpus_command_shows(si
     assert states(site.alpha, "1", "bob") == ["running"]
 
 
+def test_administrator_on_another_node_can_requeue_a_task_whose_sent_checkpoint_then_returns(site):
+    (site.home() / "work").mkdir()
+    (site.home() / "work/train.sh").write_text(
+        "trap 'echo $SHOAL_ATTEMPT >>saved; exit' TERM; echo up; [ -e saved ] || while :; do sleep 0.1; done"
+    )
+    site.alpha.run("cd work; shoal submit --on beta --gpus 0.5 --send . --fetch saved -- sh train.sh")
+    site.wait_until(lambda: "up" in site.alpha.run("shoal logs 1", check=False).stdout, "the job's start")
+    assert "only ann or an administrator" in site.gamma.run("shoal cancel --requeue 1@alpha", "bob", check=False).stderr
+    site.gamma.run("shoal cancel --requeue 1@alpha", "root")
+    (task,) = site.alpha.wait("1")
+    assert (task["state"], task["attempt"], task["evictions"]) == ("done", 2, 1)
+    assert (site.home() / "work/saved").read_text() == "1\n"
+
+
+def test_preemptible_shares_yield_to_another_user_only_as_far_as_needed(site):
+    site.alpha.submit("--on beta --gpus 0.5 --preemptible --array 1-4 -- sleep 300")
+    site.wait_until(lambda: states(site.alpha, "1") == ["running"] * 4, "ann's tasks")
+    site.gamma.submit("--on beta --gpus 1 -- sleep 300", "bob")
+    site.wait_until(lambda: states(site.gamma, "1", "bob") == ["running"], "bob's job")
+    site.wait_until(lambda: sorted(states(site.alpha, "1")) == ["running"] * 2 + ["waiting"] * 2, "ann's victims")
+    reasons = [task["reason"] for task in site.alpha.tasks("1") if task["evictions"]]
+    assert [reason.partition(";")[0] for reason in reasons] == [
+        "attempt 1: evicted from beta for job 1 of bob: it is preemptible"
+    ] * 2
+
+
 def test_job_array_continues_after_the_home_directory_fails_and_is_remounted(site):
     if not shutil.which("bindfs"):
         pytest.skip("needs bindfs")

@@ -16,6 +16,7 @@ from shoal.agent.jobs.detached.runner_messages import (
     WatchCopyStatus,
     WatchJobsOfOldNodeId,
 )
+from shoal.agent.jobs.model.cancel_reasons import with_cancel_reason
 from shoal.agent.jobs.model.keeper_messages import (
     LEFTOVER_PROCESSES_WARNING,
     LOST,
@@ -29,6 +30,7 @@ from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, Tas
 from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.queue.reports import JobReports
 from shoal.agent.jobs.queue.task_logs import check_attempt_has_logs
+from shoal.agent.protocol.evictions import StopCause
 
 DAY = 86400
 SILENT, CUT_OFF = NodeAbsence(name="a", hears_others=True), NodeAbsence(name="a")
@@ -315,6 +317,47 @@ def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, e
     queue.submit(requeues=1)
     queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=CopyEnded(code=75, **end))
     assert queue.states() == [expected]
+
+
+def evicted(eviction):
+    return with_cancel_reason(
+        CopyEnded(code=143, cause="cancelled", wall_ms=5), StopCause("was evicted from a", eviction)
+    )
+
+
+@pytest.mark.parametrize(
+    ("eviction", "options", "expected"),
+    [
+        ("requeue", {}, ["waiting"] * 3),
+        ("requeue", {"is_lost_if_evicted": True}, ["lost"]),
+        ("lose", {"retries": 1}, ["waiting", "lost"]),
+        ("", {}, ["lost"]),  # An agent of 0.19.0 has only the text.
+    ],
+)
+def test_evicted_task_waits_again_for_free_unless_it_is_lost(queue, eviction, options, expected):
+    queue.submit(**options)
+    for state in expected:
+        queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=evicted(eviction))
+        assert queue.states() == [state]
+
+
+def test_eviction_leaves_the_retries_for_failures(queue):
+    queue.submit(retries=1)
+    for end in (evicted("requeue"), CopyEnded(code=75, cause=LOST)):
+        queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=end)
+        assert queue.states() == ["waiting"]
+
+
+def test_copy_that_dies_of_the_eviction_of_another_does_not_fail_the_task():
+    nodes = ["a", "b"]
+    attempt = TaskAttempt(
+        claim_id="c", job=1, task=0, node_ids=nodes, nodes=nodes, stages=["ordered"] * 2, logs=[b""] * 2
+    )
+    for rank, end in ((1, CopyEnded(code=1, wall_ms=5)), (0, evicted("requeue"))):
+        attempt = attempt.with_copy_status(
+            rank, CopyStatus(key="", log=b"/log", started=CopyStarted(at=1.0), ended=end)
+        )
+    assert attempt.has_yielded
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -132,6 +132,18 @@ def test_offer_to_a_preemptible_request_blocks_only_other_preemptible_ones():
     assert box.queue.grant([request("bob-1", 1)], box.now)
 
 
+def test_preemptible_work_does_not_slip_into_the_place_of_a_victim():
+    box = Box()
+    box.run("ann-1", preemptible=True)
+    box.ledger.cancel(box.ledger.get("ann-1"), box.now, "was evicted", EvictionRule.PREEMPTIBLE)
+    box.ledger.release("ann-1")
+    assert box.wait("cy-1", preemptible=True).grantable == 0
+    with pytest.raises(ClaimDenied, match="just evicted"):
+        box.queue.grant([request("ann-2", 1, preemptible=True)], box.now)
+    box.victims()
+    assert box.wait("cy-1", preemptible=True).grantable == 1
+
+
 def test_victims_are_idle_then_preemptible_then_beyond_the_guarantee():
     box = Box(4, guaranteed_gpus=3, max_idle_s=HOUR)
     box.run("cy-idle")
