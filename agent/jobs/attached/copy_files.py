@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from ...errors import ShoalError, TryAgain, Unreachable
+from ...errors import ShoalError, Unreachable
 from ..model.keeper_messages import CopyEnded, CopyReady, exit_report_for_error
 from ..model.plain import JobMessage
 from ..model.spec import FileSet
-from ..model.transfer_messages import ClearFolder, StepDone, TransferMessage
+from ..model.transfer_messages import ClearFolder, FillFolder, StepDone, TransferMessage
+from ..sending.block_store import BlockStore
 from ..sending.channel import Channels
-from ..sending.home_side import Fetch, files_received, send_files
+from ..sending.home_side import Fetch, send_files
+from ..sending.received import Received
 from ..sending.results import ResultSaver
 from ..system.events import start_daemon_thread
 
@@ -47,11 +49,8 @@ class CopyFiles:
             case CopyReady(folder=bytes(folder)):
                 self.folder = folder.decode(errors="replace")
                 start_daemon_thread(lambda: self._send(message))
-            case CopyReady():  # An older relay ignores the files, and would run the node's own.
-                problem = TryAgain(f"the shoal that ssh starts on {self._node} is too old for --send")
-                self._post(exit_report_for_error(problem, skip=True))
             case CopyEnded() if message.wall_ms is not None or (self.folder and not message.skip and message.problem):
-                fetch = self.fetch = Fetch(self._node, self.folder)
+                fetch = self.fetch = Fetch(self._node, self.folder, has_seen_end=message.wall_ms is not None)
                 start_daemon_thread(lambda: self._fetch(fetch, message))
             case _:
                 self._post(message)
@@ -61,7 +60,9 @@ class CopyFiles:
 
     def _send(self, ready: CopyReady) -> None:
         try:
-            send_files(self._channels, self._key, [self._files.manifest], self._node)
+            send_files(
+                self._channels, FillFolder(key=self._key, layers=[self._files.manifest]), BlockStore(), self._node
+            )
         except ShoalError as error:
             self._post(exit_report_for_error(error, skip=True))
         else:
@@ -69,11 +70,9 @@ class CopyFiles:
 
     def _fetch(self, fetch: Fetch, end: CopyEnded) -> None:
         files = self._files
-        received = files_received([files.manifest] if files.fetch else [])
+        saver = ResultSaver(files, Received([files.manifest], BlockStore()), self._key, tag=self._key)
         try:
-            fetch.run(
-                self._channels, self._key, files, ResultSaver(files.root, files.fetch, received, *[self._key] * 2)
-            )
+            fetch.run(self._channels, self._key, files, saver)
             with contextlib.suppress(ShoalError), self._channels.use() as channel:
                 channel.send(ClearFolder(key=self._key))
                 channel.receive(StepDone)

@@ -9,9 +9,9 @@ import time
 import zlib
 from collections.abc import Callable
 
-from ...errors import TryAgain
+from ...errors import ShoalError, TryAgain
 from ..keeper.run_environment import classify_file_error
-from ..model.keeper_messages import LogSpan
+from ..model.keeper_messages import LogSpan, to_encodable
 from ..system import events
 from ..system.output_pipe import REFUSAL_REASON
 from ..system.state_dirs import KEEP_MARKER_SUFFIX, WORKER_MARKER_SUFFIX, jobs_directory
@@ -38,9 +38,10 @@ class CopyLogs:
         self.regular_files: dict[bytes, int] = {}
         """The descriptors of the logs that are regular files, by path."""
         self._request = request
-        self._path = path
+        self.path: bytes = path
         self._has_error_log = request.error_log not in (b"", path)
         self._pipes: dict[bytes, LogPipe] = {}
+        self._fallback_warnings: list[str] = []
 
         # The state of the main log.
         self._log_fd = 1
@@ -49,13 +50,33 @@ class CopyLogs:
         self._truncation: TruncationWatch | None = None
         self._has_output_ended = False
 
+    def fall_back_from_missing_directory(self, runner_folder: bytes) -> None:
+        """Uses the default log for one in the user's working directory, if a job with `--send` cannot create that here.
+
+        An error log falls back to the main log.
+        """
+        request = self._request
+        if request.files is None or not request.fallback_log:
+            return
+        for path in dict.fromkeys((request.log, request.error_log)):
+            try:
+                if path.startswith(os.path.join(request.files.root, b"")):
+                    os.close(self._open_log(path))
+            except ShoalError as error:
+                self._fallback_warnings.append(f"{error.message}; shoal logs has its text")
+                if path == request.error_log:
+                    self._request, self._has_error_log = self._request.replace(error_log=b""), False
+                if path == request.log:
+                    self._request = self._request.replace(log=request.fallback_log, truncates_log=False)
+                    self.path, self.is_named = os.path.join(runner_folder, request.fallback_log), False
+
     def redirect_standard_streams(self) -> None:
         """Opens the logs, and leads this process's standard output and standard error to them."""
         is_bounded = bool(self._request.terms.publish) and not self.is_named
-        self._log_fd = self._open_log(self._path, os.O_RDWR if is_bounded else os.O_WRONLY)
+        self._log_fd = self._open_log(self.path, os.O_RDWR if is_bounded else os.O_WRONLY)
         if is_bounded:
-            _create_marker(self._path + WORKER_MARKER_SUFFIX.encode())
-        output, errors = self._connect(self._path, self._log_fd, is_shared=self.is_named, is_bounded=is_bounded)
+            _create_marker(self.path + WORKER_MARKER_SUFFIX.encode())
+        output, errors = self._connect(self.path, self._log_fd, is_shared=self.is_named, is_bounded=is_bounded)
         error_log = self._request.error_log
         if self._has_error_log:
             error_fd = self._open_log(error_log)
@@ -67,7 +88,7 @@ class CopyLogs:
         os.dup2(output, 1)
         os.dup2(errors, 2)
         if self._request.heading:
-            self._end_last_line(error_log if self._has_error_log else self._path)
+            self._end_last_line(error_log if self._has_error_log else self.path)
 
     def _end_last_line(self, path: bytes) -> None:
         """Ends a line that an earlier attempt has left unfinished, so that the heading gets a line of its own."""
@@ -109,7 +130,7 @@ class CopyLogs:
     def truncate(self) -> None:
         """Empties the logs that the job is to replace."""
         request = self._request
-        truncates = {request.error_log: request.truncates_error_log, self._path: request.truncates_log}
+        truncates = {request.error_log: request.truncates_error_log, self.path: request.truncates_log}
         for path, file in self.regular_files.items():
             if truncates[path]:
                 os.ftruncate(file, 0)
@@ -144,16 +165,17 @@ class CopyLogs:
         ]
 
     def describe_doubts(self) -> list[str]:
-        """Returns a text for each log that may lack output although no write to it has failed."""
+        """Returns a text for each log that is elsewhere, or may lack output although no write to it has failed."""
         reasons = {
             path: "it was moved, replaced or deleted while the job ran"
             for path, file in self.regular_files.items()
-            if os.path.isabs(self._request.log if path == self._path else path) and not _is_at_path(file, path)
+            if os.path.isabs(self._request.log if path == self.path else path) and not _is_at_path(file, path)
         }
         for path, pipe in self._pipes.items():
             if pipe.may_have_refused:  # Only the writer knows if it tried again.
                 reasons[path] = REFUSAL_REASON
-        return [f"the log {path.decode(errors='replace')} may be incomplete: {why}" for path, why in reasons.items()]
+        doubts = (f"the log {path.decode(errors='replace')} may be incomplete: {why}" for path, why in reasons.items())
+        return [*map(to_encodable, self._fallback_warnings), *doubts]
 
     def span(self) -> LogSpan | None:
         """Returns the byte range of this attempt's output in the log, or None if the log is not a regular file.
@@ -168,15 +190,17 @@ class CopyLogs:
             log_stat = os.fstat(self._log_fd)
             mark = self._checksum_log_before_offset(size) if size else None
             self._span = LogSpan(start=size, mark=mark, inode=log_stat.st_ino, has_emptied=self._request.truncates_log)
+            if self._fallback_warnings:
+                self._span = self._span.replace(path=self.path)
             self._log_mtime_ns = log_stat.st_mtime_ns
-            self._truncation = TruncationWatch(self._path)
+            self._truncation = TruncationWatch(self.path)
             return self._span
         self._has_output_ended = True
         span = self._correct_log_span_for_outside_changes(self._span)
         if self._is_log_replaced():
-            size = regular_file_size(self._path)
+            size = regular_file_size(self.path)
         span = span.replace(end=size)
-        return seal_log_span(span, self._path) if self.is_named else span
+        return seal_log_span(span, self.path) if self.is_named else span
 
     def watch(self, on_moved: Callable[[LogSpan], object]) -> None:
         """Watches a named log until the output ends, in case another process truncates or replaces it.
@@ -207,7 +231,7 @@ class CopyLogs:
         """
         first = max(0, start - _MARK_BYTES)
         heading = b"" if self._has_error_log else self._request.heading.encode()
-        with contextlib.suppress(OSError), open(self._path, "rb") as log:
+        with contextlib.suppress(OSError), open(self.path, "rb") as log:
             preceding = os.pread(log.fileno(), start - first, first)
             return [first, start + len(heading), zlib.crc32(preceding + heading)]
         return None
@@ -215,7 +239,7 @@ class CopyLogs:
     def _is_log_replaced(self) -> bool:
         """Returns True if the log's path now leads to another file than the one that is open."""
         with contextlib.suppress(OSError):
-            return os.stat(self._path).st_ino != os.fstat(self._log_fd).st_ino
+            return os.stat(self.path).st_ino != os.fstat(self._log_fd).st_ino
         return False
 
     def _correct_log_span_for_outside_changes(self, span: LogSpan) -> LogSpan:

@@ -51,6 +51,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
         is_local: True if the job was submitted on the runner's machine, so that `variables` are its complete
             environment.
         log: the log's path. A relative path is in the runner's folder.
+        fallback_log: the name of the default log, if the job may use that when it cannot create `log`.
         truncates_log, truncates_error_log: True if that file is emptied when the command starts.
         script: a batch script. It is saved as a file, whose path replaces the command's argument at `script_at`.
         features: the features that the runner's release must support.
@@ -65,6 +66,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     is_local: bool
     log: bytes
     error_log: bytes = b""
+    fallback_log: bytes = b""
     truncates_log: bool = False
     truncates_error_log: bool = False
     heading: str = ""

@@ -32,6 +32,7 @@ class LogSpan(PlainValue):
     which then no longer match. `seals` have the same form, and cover the first and last bytes of a finished output.
 
     `inode` tells whether two nodes mean the same file. `has_emptied` is True if the file was emptied for this command.
+    `path` is set if the file is not the one that was asked for.
     """
 
     start: int = 0
@@ -41,6 +42,7 @@ class LogSpan(PlainValue):
     seals: Sequence[Sequence[int]] | None = None
     inode: int | None = None
     has_emptied: bool = False
+    path: bytes | None = None
 
 
 class StartCommandRequest(JobMessage, kind="start"):
@@ -154,6 +156,9 @@ class CopyEnded(JobMessage, kind="ended"):
     """The warning text if the command exceeded its claimed memory, or failed when its node ran out of memory."""
     disk_warning: str = ""
     """The warning text about disks that could not be flushed, and about lost output that `reason` does not name."""
+    has_clash: bool = False
+    """True if a result of `--fetch` could not have its name. The job's queue sets this field, and the next."""
+    has_unsaved_results: bool = False
     left_processes: bool = False
     """True if the command exited by itself, and shoal stopped processes that it left behind."""
     log: LogSpan | None = None

@@ -73,6 +73,8 @@ class FileSet(PlainValue):
         send, fetch: the names of `--send` and `--fetch`.
         unsent: the names that the command or its variables mention, and that stay at home. In an array, one may be
             a path with `{}`.
+        places: the real path of each link that a path of `--fetch` passes. The copy has the link's target in its place.
+        mirrors_changes: True if links, new folders and deletions are results too. A job of 0.19.0 fetches only files.
     """
 
     roots: Sequence[bytes]
@@ -80,6 +82,8 @@ class FileSet(PlainValue):
     send: Sequence[bytes]
     fetch: Sequence[bytes]
     unsent: Sequence[bytes] = ()
+    places: Mapping[bytes, bytes] | None = None
+    mirrors_changes: bool = False
 
     @property
     def root(self) -> bytes:
@@ -175,7 +179,8 @@ class JobSpec(PlainValue):
         """
         from .options import features_required_by  # a job's keeper starts without the table
 
-        return features_required_by(self.terms, "term")
+        names = features_required_by(self.terms, "term")
+        return [*names, "mirror"] if self.files is not None and self.files.mirrors_changes else names
 
     def build_launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> CopyLaunch:
         """Returns what is needed to start the job's copy with this rank, which runs under `claims[rank]`.
@@ -209,6 +214,7 @@ class CopyLaunch(PlainValue):
 
     `assigned` holds the environment variables that shoal sets. `socket` is the API socket of the agent that granted the
     claim. `awaits_files` is True if `directory` is filled only after the keeper has reported that it is ready.
+    `has_results` is True if files are fetched from it after the command's end.
 
     With an `entry_id`, the command enters the job that already runs under the claim. The id is unique to the command.
     """
@@ -220,6 +226,7 @@ class CopyLaunch(PlainValue):
     handover: str
     socket: str
     awaits_files: bool = False
+    has_results: bool = False
     entry_id: str = ""
 
     @property

@@ -18,17 +18,25 @@ class TransferMessage(JobMessage):
 
 
 class FillFolder(TransferMessage, kind="fill-folder"):
-    """Asks a node to put snapshots into a job's folder. Each layer is the digests of a manifest; later layers win."""
+    """Asks a node to put snapshots into a job's folder. Each layer is the digests of a manifest; later layers win.
+
+    `own_layer` comes last. No other attempt needs its blocks, so the node does not store them.
+    """
 
     key: str
     layers: Sequence[Sequence[bytes]]
+    own_layer: Sequence[bytes] = ()
 
 
 class FetchResults(TransferMessage, kind="fetch-results"):
-    """Asks a node for the new and changed files under `paths`."""
+    """Asks a node for the new and changed files under `paths`.
+
+    With `wants_all_kinds`, it also lists links, new folders and deletions.
+    """
 
     key: str
     paths: Sequence[bytes]
+    wants_all_kinds: bool = False
 
 
 class ClearFolder(TransferMessage, kind="clear-folder"):
@@ -55,9 +63,10 @@ class BlockTaken(TransferMessage, kind="block-taken"):
 
 
 class ResultsSaved(TransferMessage, kind="results-saved"):
-    """Tells the node which results are on the user's disk. `flags` has a byte for each, which is 1 if it is."""
+    """Tells the node which results are on the user's disk. `flags` has a byte for each file, which is 1 if it is."""
 
     flags: bytes
+    link_flags: bytes = b""
 
 
 class StepDone(TransferMessage, kind="step-done"):

@@ -95,7 +95,7 @@ def build_job_spec(options: JobOptions, *, reads_command: bool = True) -> JobSpe
 
 
 def with_sent_files(
-    spec: JobSpec, options: JobOptions, tasks: Sequence[int | bytes] = (), *, is_durable: bool
+    spec: JobSpec, options: JobOptions, tasks: Sequence[int | bytes] = (), *, script: bytes = b"", is_durable: bool
 ) -> tuple[JobSpec, list[str]]:
     """Returns the job with the snapshot that `--send` asks for, if any, and the warnings about it."""
     if not (options.send or options.fetch):
@@ -103,7 +103,7 @@ def with_sent_files(
     from ..sending.snapshot import with_snapshot  # other jobs do not wait for this import
 
     values = [b"%d" % task if isinstance(task, int) else task for task in tasks]
-    return with_snapshot(spec, options.send, options.fetch, values, is_durable=is_durable)
+    return with_snapshot(spec, options.send, options.fetch, values, script=script, is_durable=is_durable)
 
 
 def unreplaced_port_placeholder_warnings(spec: JobSpec) -> list[str]:

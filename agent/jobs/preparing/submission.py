@@ -99,7 +99,11 @@ def build_submission(
         *job_container_warnings(spec),
         *distributed_launcher_warnings(spec),
     ]
-    spec, omissions = with_sent_files(batch.spec, options, tasks or (), is_durable=True)
+    if options.send and (batch.after or batch.after_any):
+        from .earlier_jobs import check_earlier_jobs  # few jobs need it
+
+        check_earlier_jobs(agent, batch)
+    spec, omissions = with_sent_files(batch.spec, options, tasks or (), script=batch.script, is_durable=True)
     if spec.files is not None and (batch.log or batch.error_log):
         warnings.append("the log is written on the job's node, and is not fetched; shoal logs prints it")
     if spec.files is None and not batch.script:

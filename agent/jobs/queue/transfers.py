@@ -17,23 +17,22 @@ from typing import TYPE_CHECKING
 
 from ...errors import ShoalError, TryAgain, Unreachable
 from ..detached.runner_messages import CopyStatus, EndKeeper, WatchCopyStatus
-from ..model.keeper_messages import FAILED, CopyEnded, exit_report_for_error, to_encodable
+from ..model.keeper_messages import CANCELLED, FAILED, LOST, CopyEnded, exit_report_for_error, to_encodable
 from ..model.plain import JobMessage
 from ..model.spec import FileSet
 from ..model.transfer_messages import TransferMessage
 from ..sending.channel import Channels, explain_error
-from ..sending.home_side import Fetch, failures_of, files_received, send_files
-from ..sending.results import ResultSaver
-from ..system import state_dirs
+from ..sending.home_side import Fetch, failures_of, send_files
+from ..sending.paths import name_of
 from ..system.events import EventQueue, start_daemon_thread
 from .attempt import ENDED, PREPARING, TaskAttempt
 from .batch import BatchJob, JobId, parse_job_id
-from .file_records import FileRecords
+from .file_records import FileRecords, Predecessor
+from .store import JobStore, last_attempt_of
 
 if TYPE_CHECKING:
     from .dispatch import Dispatcher
     from .runner_links import RunnerLinks, RunnerSession
-    from .store import JobStore
 
 
 class TransferEnded(JobMessage):
@@ -68,6 +67,8 @@ class Transfers:
         self._channels: dict[RunnerSession, Channels] = {}
         self._transfers: dict[str, Transfer] = {}
         """The latest transfer of each copy that has not ended, by the copy's key."""
+        self._unreleased = dict(self._records.copies_with_records())
+        """The job of each copy for which the records may keep blocks, by the copy's key."""
 
     def pin_snapshot(self, job: int, files: FileSet) -> None:
         with contextlib.suppress(OSError, ShoalError):  # The job's first task tries again.
@@ -101,21 +102,25 @@ class Transfers:
             if attempt.stages[rank] != PREPARING or status.ready is None:
                 return False
             if latest is None:
-                earlier = [*self._earlier_jobs(batch, files.root)]
-                self._start(transfer, functools.partial(self._send, transfer, files, earlier))
+                earlier = [*self._predecessors(batch, files)]
+                send = functools.partial(self._send, transfer, files, earlier, is_retry=rows[0]["attempt"] > 0)
+                self._unreleased[status.key] = attempt.job
+                self._start(transfer, send)
             return True
         if status.started is None or status.ended.skip:
             return False
         if latest is None or latest.fetch is None or latest.session is not session or latest.error is not None:
             self._dispatcher.handle_copy_status(session.node_id, status.replace(ended=None))
-            fetch = transfer.fetch = Fetch(transfer.node, state_dirs.work_directory_for_users(status.key))
+            has_seen_end = status.ended.wall_ms is not None
+            fetch = transfer.fetch = Fetch(transfer.node, attempt.folder_of_copy(rank), has_seen_end=has_seen_end)
+            fetch.warnings += self._describe_stranded_results(batch, files)
             tag = str(transfer.task if batch.is_array else attempt.job)
             is_current = not self._store.is_superseded(attempt) or self._store.is_last_attempt_of_waiting_task(attempt)
             self._start(transfer, functools.partial(self._fetch, transfer, fetch, files, tag, is_current=is_current))
         return True
 
-    def _earlier_jobs(self, batch: BatchJob, root: bytes) -> Iterator[JobId]:
-        """Yields the jobs and tasks with the same directory that a job waits for, directly or through others."""
+    def _predecessors(self, batch: BatchJob, files: FileSet) -> Iterator[Predecessor]:
+        """Yields the jobs and tasks that a job waits for, directly or through others, and that share files with it."""
         unvisited, seen = [*batch.after, *batch.after_any], set[str]()
         while unvisited:
             if (text := unvisited.pop()) in seen:
@@ -125,8 +130,22 @@ class Transfers:
                 self._store.job_row(needed := self._store.resolve_number(parse_job_id(text)))
                 earlier = self._store.load_job_definition(needed.job)
                 unvisited += (*earlier.after, *earlier.after_any)
-                if earlier.spec.files is not None and root in earlier.spec.files.roots:
-                    yield needed
+                if (theirs := earlier.spec.files) is not None and _overlap(files, theirs):
+                    yield Predecessor(needed, theirs)
+
+    def _describe_stranded_results(self, batch: BatchJob, files: FileSet) -> Iterator[str]:
+        """Yields warnings about jobs that this one has waited for, but whose results it could not get."""
+        for target, _ in self._predecessors(batch, files) if batch.after_any else ():
+            counts = self._store.task_counts(target)
+            for state in filter(counts.get, (LOST, CANCELLED, FAILED)):
+                is_task = target.task is not None
+                row = (
+                    self._store.task_rows(target, 1)[0]
+                    if is_task
+                    else self._store.first_task_in_state(target.job, state)
+                )
+                for folder in last.stranded_results if (last := last_attempt_of(row)) else ():
+                    yield f"the results of job {target} never arrived from {folder}"
 
     def _start(self, transfer: Transfer, work: Callable[[Channels], None]) -> None:
         session, earlier = transfer.session, self._transfers.get(transfer.status.key)
@@ -149,20 +168,24 @@ class Transfers:
         self._transfers[transfer.status.key] = transfer
         transfer.thread = start_daemon_thread(run)
 
-    def _send(self, transfer: Transfer, files: FileSet, earlier: list[JobId], channels: Channels) -> None:
+    def _send(
+        self, transfer: Transfer, files: FileSet, earlier: list[Predecessor], channels: Channels, *, is_retry: bool
+    ) -> None:
         key = transfer.status.key
-        send_files(channels, key, self._records.choose_layers(transfer.task, key, files, earlier), transfer.node)
+        request = self._records.choose_layers(transfer.task, key, files, earlier, is_retry=is_retry)
+        send_files(channels, request, self._records.store_of_copy(transfer.task.job, key), transfer.node)
 
     def _fetch(  # noqa: PLR0913 - what the thread cannot read from the store
         self, transfer: Transfer, fetch: Fetch, files: FileSet, tag: str, channels: Channels, *, is_current: bool
     ) -> None:
         key = transfer.status.key
         try:
-            received = files_received(self._records.layers_sent(transfer.task.job, key, files) if files.fetch else [])
-            saver = ResultSaver(files.root, files.fetch, received, key, tag)
+            saver = self._records.create_saver(transfer.task, key, files, tag)
             saver.may_replace = is_current
-            fetch.run(channels, key, files, saver)
-            self._records.record_results(transfer.task, key, fetch.saved if is_current else {})
+            try:
+                fetch.run(channels, key, files, saver)
+            finally:  # If the node never returns, the next attempt must still get what has arrived.
+                self._records.record_results(transfer.task, saver)
         except Unreachable:
             raise
         except (OSError, ShoalError) as error:
@@ -201,10 +224,10 @@ class Transfers:
         is_whole = attempt is not None and len(fetched) == len(attempt.stages)
         fetches = [fetch for fetch, _ in fetched.values()]
         for transfer, (fetch, end) in fetched.items():
-            if end.code or not (fetch.failure or fetch.missing):
-                outcome = _with_outcome(end, failures_of([fetch], expects_all_paths=False), fetch.warnings)
+            if end.code or not (fetch.clash or fetch.failure or fetch.missing):
+                outcome = _with_outcome(end, fetch, failures_of([fetch], expects_all_paths=False))
             elif are_all_here:
-                outcome = _with_outcome(end, failures_of(fetches, expects_all_paths=is_whole), fetch.warnings)
+                outcome = _with_outcome(end, fetch, failures_of(fetches, expects_all_paths=is_whole))
             else:
                 continue
             del self._transfers[transfer.status.key]
@@ -223,10 +246,21 @@ class Transfers:
                 self._links.send(transfer.session.node_id, WatchCopyStatus(key=key))
             elif transfer.fetch is not None:
                 self._release_ends(transfer.claim_id)
+        for key, job in [*self._unreleased.items()]:
+            if key not in self._transfers and self._dispatcher.find_attempt(key.rpartition(".")[0]) is None:
+                with contextlib.suppress(TryAgain):  # No thread can be started now.
+                    start_daemon_thread(functools.partial(self._records.release_copy, job, key))
+                    del self._unreleased[key]
 
 
-def _with_outcome(end: CopyEnded, failures: list[str], warnings: list[str]) -> CopyEnded:
+def _overlap(files: FileSet, other: FileSet) -> bool:
+    """Returns True if two jobs have the same working directory, or one has a folder in the other's."""
+    return bool(name_of(other.roots[-1], *files.roots) or name_of(files.roots[-1], *other.roots))
+
+
+def _with_outcome(end: CopyEnded, fetch: Fetch, failures: list[str]) -> CopyEnded:
     if failures and not end.code:
         end = end.replace(code=1, cause=FAILED, reason=to_encodable(failures[0]))
         failures = failures[1:]
-    return end.replace(disk_warning=to_encodable("; ".join(filter(None, (end.disk_warning, *failures, *warnings)))))
+    warnings = to_encodable("; ".join(filter(None, (end.disk_warning, *failures, *fetch.warnings))))
+    return end.replace(disk_warning=warnings, has_clash=bool(fetch.clash), has_unsaved_results=bool(fetch.failure))

@@ -1,8 +1,12 @@
 """`--send` and `--fetch`: runs a job in a private copy of the user's files, and brings its results back.
 
-*Home* is where the job was started or submitted. There, `choosing` picks the files, and `snapshot` cuts their contents
+The promise: under the paths that it sends and fetches, a job gives the same result as in a shared folder, or shoal says
+why not. No file of the user's is lost or leaked.
+
+*Home* is where the job was started or submitted. There, `choosing` picks the files, and `storing` cuts their contents
 into *blocks*, which a `BlockStore` keeps by their hash. A *manifest* lists the files and the blocks, and is stored as
-blocks itself. `home_side` and `node_side` talk over a `channel` in the job's existing connection:
+blocks itself. What earlier attempts and jobs have changed is a further *layer* (`changes`). `home_side` and `node_side`
+talk over a `channel` in the job's existing connection:
 
     home    FillFolder -->             FileBlock... -->
     node                 <-- BlocksWanted               <-- StepDone
@@ -11,5 +15,6 @@ blocks itself. `home_side` and `node_side` talk over a `channel` in the job's ex
     node                   <-- a listing, and the blocks                 <-- StepDone
 
 The node's `job_folder` is filled after the keeper has adopted the claim, because a transfer can outlast the time for
-that. `results` saves what comes back. A fetch changes nothing on the node, so after a crash it is simply repeated.
+that. Afterwards, a `survey` finds what the job has changed, and `results` does the same at home. A fetch changes
+nothing on the node, so after a crash it is simply repeated.
 """

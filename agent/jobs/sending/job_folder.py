@@ -2,8 +2,11 @@
 
 A file beside the folder tells its stage to any later process:
 
-    KEY.filling   the command has not started, so the folder holds nothing of the user's
-    KEY.sent      the folder was filled; the file maps each name to the modification time that it was given
+    KEY.filling    the command has not started, so the folder holds nothing of the user's
+    KEY.sent       the folder was filled; the file has the `mtimes` of files and links, and the inodes of `folders`
+    KEY.clearing   the same file, once files may be missing that the job has not deleted
+
+Each has the `socket` of the node's agent.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import contextlib
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any
 
 from ...errors import BadFrame
@@ -22,23 +25,29 @@ from ..model.keeper_messages import to_encodable
 from ..model.plain import PlainValue
 from ..model.spec import CopyLaunch, FileSet, Variables
 from ..system import state_dirs
-from .block_store import Manifest
-from .blocks import BlockStream, FileEntry
-from .choosing import MAX_FILES, is_generated
-from .paths import is_fetched, is_within, relocate
+from .blocks import Block, BlockStream, FileEntry
+from .choosing import MAX_FILES
+from .manifest import Manifest, Tree
+from .paths import follow, is_fetched, is_within, relative_target, relocate, strip_root
+from .survey import Survey
 
+STAGE_SUFFIXES = (b".filling", b".sent", b".clearing")
 _MAX_KEPT_NAMES = 3
 
 
 class ResultListing(PlainValue):
-    """What a job has left in its `folder`.
+    """What a job has changed in its `folder`, under the paths of `--fetch`.
 
-    `files` has the fields of each result's `FileEntry`, and `missing` the paths of `--fetch` that do not exist.
-    `kept` has the first few of the `kept_count` names of other output. `problem` says why results are among them.
+    `files` has the `row` of each new or changed file, `links` [name, target], and `folders` [name, mode] of each new
+    one. `removed` are the names that it has deleted, and `missing` the paths of `--fetch` that do not exist. `kept` has
+    the first few of the `kept_count` names of other output. `problem` says why results are among them.
     """
 
     folder: bytes
     files: Sequence[Sequence[Any]] = ()
+    links: Sequence[Sequence[bytes]] = ()
+    folders: Sequence[Sequence[Any]] = ()
+    removed: Sequence[bytes] = ()
     missing: Sequence[bytes] = ()
     kept: Sequence[bytes] = ()
     kept_count: int = 0
@@ -52,132 +61,149 @@ class JobFolder:
         if not re.fullmatch(r"\w[\w.]*", key):
             raise BadFrame(f"{key!r} cannot be the name of a folder")
         self.path: bytes = os.fsencode(state_dirs.work_directory(key))
-        self._filling, self._sent = self.path + b".filling", self.path + b".sent"
+        self._roots = self.path, os.path.realpath(self.path)
+        self._filling, self._sent, self._clearing = (self.path + suffix for suffix in STAGE_SUFFIXES)
 
     def create(self, files: FileSet, launch: CopyLaunch, variables: Variables) -> tuple[CopyLaunch, Variables]:
         """Creates the empty folder. Returns the job's launch and variables for running in it."""
         state_dirs.make_private_directory(os.fsdecode(self.path))
-        open(self._filling, "xb").close()
+        with open(self._filling, "xb") as file:
+            file.write(pack_fields({"socket": launch.socket}))
         arguments, variables = relocate(files, self.path, launch.arguments, variables)
-        return launch.replace(directory=self.path, arguments=arguments, awaits_files=True), variables
+        launch = launch.replace(directory=self.path, arguments=arguments)
+        return launch.replace(awaits_files=True, has_results=bool(files.fetch)), variables
 
     @property
     def is_filling(self) -> bool:
         return os.path.exists(self._filling)
 
-    def fill(self, layers: Sequence[tuple[Manifest, Iterator[bytes]]]) -> None:
+    def read_agent_socket(self) -> str:
+        """Returns the socket of the agent under whose claim the job runs, or "" if that is not known."""
+        for record in self._filling, self._sent:
+            with contextlib.suppress(OSError, BadFrame), open(record, "rb") as file:
+                return decode(file.read()).get("socket", "")
+        return ""
+
+    def fill(self, layers: Sequence[tuple[Manifest, Iterator[Block]]]) -> None:
         """Writes snapshots, each with its blocks. They are copies, as a hard link would let a job change the store."""
-        mtimes: dict[bytes, int] = {}
-        for manifest, blocks in layers:
-            entries, stream = manifest.entries, BlockStream(blocks)
-            parents = {entry.name.rpartition(b"/")[0] for entry in entries}
-            for folder in sorted({*parents, *(name for name, _, _ in manifest.folders)}):
-                os.makedirs(self._path(folder), exist_ok=True)
-            for entry in entries:
-                if entry.name in mtimes:
-                    os.unlink(self._path(entry.name))
-                descriptor = os.open(self._path(entry.name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-                try:
+        tree = Tree(manifest for manifest, _ in layers)
+        for name in sorted(tree.folders):
+            os.mkdir(self._path(name))
+        with _opened_folder(self.path) as top:
+            for entries, (_, blocks) in zip(tree.layers, layers, strict=True):
+                stream = BlockStream(blocks)
+                for entry in entries:
                     stream.begin_file(entry)
-                    stream.write_file(descriptor, entry)
-                finally:
-                    os.close(descriptor)
-                mtimes[entry.name] = entry.mtime_ns
-        # Links come last, so that nothing is written through one.
-        for name, target in (link for manifest, _ in layers for link in manifest.links):
-            if not os.path.lexists(self._path(name)):
-                os.symlink(target, self._path(name))
-                mtimes[name] = os.lstat(self._path(name)).st_mtime_ns
-        for name, mode, mtime_ns in (folder for manifest, _ in layers for folder in manifest.folders):
-            os.chmod(self._path(name), mode & 0o775 | 0o700)
-            os.utime(self._path(name), ns=(mtime_ns, mtime_ns))
+                    if tree.files.get(entry.name) is not entry:
+                        stream.skip_file()
+                        continue
+                    descriptor = os.open(entry.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top)
+                    try:
+                        stream.write_file(descriptor, entry)
+                    finally:
+                        os.close(descriptor)
+        mtimes = {name: entry.mtime_ns for name, entry in tree.files.items()}
+        for name, target in tree.links.items():
+            os.symlink(target, self._path(name))
+            mtimes[name] = os.lstat(self._path(name)).st_mtime_ns
+        for name, mode_and_time in tree.folders.items():
+            if mode_and_time is not None:
+                mode, mtime_ns = mode_and_time
+                os.chmod(self._path(name), mode & 0o775 | 0o700)
+                os.utime(self._path(name), ns=(mtime_ns, mtime_ns))
+        inodes = {name: os.lstat(self._path(name)).st_ino for name in tree.folders}
+        record = pack_fields({"mtimes": mtimes, "folders": inodes, "socket": self.read_agent_socket()})
         with open(self._filling, "r+b") as file:
-            file.write(pack_fields({"mtimes": mtimes}))
+            file.write(record)
         os.rename(self._filling, self._sent)
 
     def _path(self, name: bytes) -> bytes:
         return self.path + b"/" + name
 
-    def _walk(self, folder: bytes, wanted: Sequence[bytes]) -> Iterator[tuple[bytes, os.stat_result | None]]:
-        """Yields everything in a folder, children first. It does not enter a generated folder, and gives it no status.
+    def _read_link(self, name: bytes) -> bytes | None:
+        return os.readlink(self._path(name)) if os.path.islink(self._path(name)) else None
 
-        It enters one that holds a `wanted` name. It yields a folder that it may not read, but nothing in it.
+    def _follow(self, name: bytes) -> bytes | None:
+        return follow(name, self._roots, self._read_link)[0]
+
+    def _relative_target(self, link: bytes) -> bytes:
+        target = os.readlink(self._path(link))
+        return target if (name := strip_root(target, self._roots)) is None else relative_target(link, name)
+
+    def list_results(self, wanted: Sequence[bytes], *, lists_all_kinds: bool) -> tuple[ResultListing, list[FileEntry]]:
+        """Lists the changes under the `wanted` names, and the job's other output. Also returns the files' entries.
+
+        Without `lists_all_kinds`, only regular files are results.
         """
-        for child in sorted(os.listdir(self._path(folder))):
-            name = folder + child
-            status = os.lstat(self._path(name))
-            if stat.S_ISDIR(status.st_mode):
-                if is_generated(self._path(name)) and not any(is_within(each, [name]) for each in wanted):
-                    yield name, None
-                    continue
-                if self._may_enter(name):
-                    yield from self._walk(name + b"/", wanted)
-            yield name, status
-
-    def _may_enter(self, folder: bytes) -> bool:
-        """Returns False for a folder that is closed to the user, such as one that a container has made as root."""
-        return os.access(self._path(folder), os.R_OK | os.X_OK)
-
-    def _survey(self, wanted: Sequence[bytes]) -> Iterator[tuple[bytes, os.stat_result | None, bool]]:
-        """Like `_walk`, but adds whether each is output: a new or changed file, or a closed folder.
-
-        Sizes do not count, because a power cut may have emptied a sent file, which must not replace the user's.
-        """
-        with open(self._sent, "rb") as file:
-            mtimes, filled_at = decode(file.read())["mtimes"], os.fstat(file.fileno()).st_mtime_ns
-        for name, status in self._walk(b"", wanted):
-            if status is None or stat.S_ISDIR(status.st_mode):
-                yield name, status, status is not None and not self._may_enter(name)
+        survey = Survey(self.path, self._sent, wanted)
+        files: list[FileEntry] = []
+        links: list[tuple[bytes, bytes]] = []
+        kept = [*survey.closed]
+        unreadable = [
+            name for name in kept if is_fetched(name, wanted) or any(is_within(each, [name]) for each in wanted)
+        ]
+        for name, status in sorted(survey.output.items()):
+            is_wanted = is_fetched(name, wanted)
+            if is_wanted and stat.S_ISLNK(status.st_mode) and lists_all_kinds and self._follow(name) is not None:
+                links.append((name, self._relative_target(name)))
+            elif is_wanted and stat.S_ISREG(status.st_mode) and os.access(self._path(name), os.R_OK):
+                files.append(FileEntry.of(name, status))
             else:
-                yield name, status, mtimes.get(name) != status.st_mtime_ns or status.st_ctime_ns > filled_at
+                kept.append(name)
+                if is_wanted and stat.S_ISREG(status.st_mode):
+                    unreadable.append(name)
 
-    def list_results(self, wanted: Sequence[bytes]) -> ResultListing:
-        """Lists the new or changed regular files under the `wanted` names, and the job's other output."""
-        results: list[FileEntry] = []
-        kept: list[bytes] = []
-        problem = ""
-        for name, status, is_output in self._survey(wanted):
-            if status is None or not is_output:
-                continue
-            if stat.S_ISDIR(status.st_mode):
-                if is_fetched(name, wanted) or any(is_within(each, [name]) for each in wanted):
-                    problem = f"{os.fsdecode(name)} is not readable"
-            elif stat.S_ISREG(status.st_mode) and is_fetched(name, wanted):
-                if os.access(self._path(name), os.R_OK):
-                    results.append(FileEntry.of(name, status))
-                    continue
-                problem = f"{os.fsdecode(name)} is not readable"
-            kept.append(name)
-        if len(results) > MAX_FILES:
-            problem = f"there are {len(results)} files, and the limit is {MAX_FILES}"
-            kept, results = [*(entry.name for entry in results), *kept], []
-        real = os.path.realpath(self.path)
-        places = {name: os.path.normpath(os.path.join(real, name)) for name in wanted}
-        return ResultListing(
-            folder=self.path,
-            files=[*map(tuple, results)],
-            missing=[
-                name for name, path in places.items() if not os.path.exists(path) or os.path.realpath(path) != path
-            ],
-            kept=kept[:_MAX_KEPT_NAMES],
-            kept_count=len(kept),
-            problem=to_encodable(problem),
-        )
+        listing = ResultListing(folder=self.path, missing=[name for name in wanted if self._lacks(name, wanted)])
+        folders = [name for name in survey.folders if survey.is_new_folder(name) and is_fetched(name, wanted)]
+        if (count := len(files) + len(links)) > MAX_FILES:
+            problem = f"there are {count} files, and the limit is {MAX_FILES}"
+            kept, files = [*survey.closed, *survey.output], []
+        else:
+            problem = f"{os.fsdecode(unreadable[0])} is not readable" if unreadable else ""
+            if lists_all_kinds:
+                listing = listing.replace(
+                    links=links,
+                    folders=[(name, survey.folders[name].st_mode & 0o777) for name in folders],
+                    removed=[name for name in survey.removed(kept) if is_fetched(name, wanted)],
+                )
+        listing = listing.replace(kept=sorted(kept)[:_MAX_KEPT_NAMES], kept_count=len(kept))
+        return listing.replace(files=[entry.row for entry in files], problem=to_encodable(problem)), files
 
-    def clear(self, saved: Iterable[FileEntry], wanted: Sequence[bytes]) -> None:
-        """Deletes everything but the job's output that is not `saved`. `wanted` are the names of `--fetch`."""
+    def _lacks(self, name: bytes, wanted: Sequence[bytes]) -> bool:
+        """Returns True if a name does not exist, or is a link to something that is not fetched."""
+        reached = self._follow(name)
+        return reached is None or not (is_within(reached, wanted) and os.path.exists(self._path(reached)))
+
+    def clear(self, saved: Iterable[FileEntry], saved_links: Iterable[bytes], wanted: Sequence[bytes]) -> None:
+        """Deletes everything but the job's output that is not saved. `wanted` are the names of `--fetch`."""
         if self.is_filling:
             remove_tmpdir(self.path)
             os.unlink(self._filling)
             return
-        saved_by_name = {entry.name: entry for entry in saved}
-        for name, status, is_output in self._survey(wanted):
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(self._sent, self._clearing)
+        survey = Survey(self.path, self._clearing, wanted)
+        output = survey.output
+        files = (entry.name for entry in saved if entry.name in output and entry.matches(output[entry.name]))
+        links = (name for name in saved_links if name in output and stat.S_ISLNK(output[name].st_mode))
+        with _opened_folder(self.path) as top:
+            for name in (*survey.unchanged, *files, *links, *survey.generated):
+                try:
+                    os.unlink(name, dir_fd=top)
+                except OSError:
+                    if name in survey.generated:
+                        remove_tmpdir(self._path(name))
+        for name in reversed(survey.folders):
             with contextlib.suppress(OSError):
-                if status is None:
-                    remove_tmpdir(self._path(name))
-                elif stat.S_ISDIR(status.st_mode) and not is_output:
-                    os.rmdir(self._path(name))
-                elif not is_output or (name in saved_by_name and saved_by_name[name].matches(status)):
-                    os.unlink(self._path(name))
-        os.unlink(self._sent)
+                os.rmdir(self._path(name))
+        os.unlink(self._clearing)
         os.rmdir(self.path)
+
+
+@contextlib.contextmanager
+def _opened_folder(path: bytes) -> Generator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

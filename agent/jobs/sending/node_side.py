@@ -7,7 +7,8 @@ import itertools
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from ...errors import ShoalError, TryAgain
 from ...protocol.frames import decode, pack_fields
@@ -22,15 +23,24 @@ from ..model.transfer_messages import (
     TransferMessage,
 )
 from ..system.events import start_daemon_thread
-from .block_store import BlockStore, Manifest
-from .blocks import FileEntry, read_blocks, split_into_blocks
+from .block_store import BlockStore
+from .blocks import Block, FileEntry, read_blocks, split_into_blocks
 from .channel import Channel, Channels
 from .job_folder import JobFolder
+from .manifest import Manifest
 
-# The number of blocks that are looked up at once. Those in the store are read twice, and should stay in the page cache.
+# The number of blocks that are asked for in one message.
 _BATCH_BLOCKS = 256
 
 type _Request = FillFolder | FetchResults | ClearFolder
+
+
+class _Saved(NamedTuple):
+    """The names of `--fetch`, and the results among them that are on the user's disk."""
+
+    wanted: Sequence[bytes] = ()
+    files: Sequence[FileEntry] = ()
+    links: Sequence[bytes] = ()
 
 
 class FileServer:
@@ -39,9 +49,7 @@ class FileServer:
     def __init__(self, send: Callable[[JobMessage], object]) -> None:
         self._channels = Channels(send)
         self._latest: dict[str, tuple[Channel, threading.Thread]] = {}
-        self._saved: dict[str, list[FileEntry]] = {}
-        """The results that are on the user's disk, by the folder's key."""
-        self._wanted: dict[str, Sequence[bytes]] = {}
+        self._saved: dict[str, _Saved] = {}
         self._snapshot_locks = weakref.WeakValueDictionary[bytes, threading.Lock]()
 
     def handle(self, message: TransferMessage) -> None:
@@ -60,8 +68,8 @@ class FileServer:
         def serve() -> None:
             if earlier is not None:
                 earlier[1].join()
-            with contextlib.suppress(OSError, ShoalError), self._channels.use(channel), turn:
-                self._serve(channel, message)
+            with contextlib.suppress(OSError, ShoalError), self._channels.use(channel):
+                self._serve(channel, message, turn)
                 channel.send(StepDone())
 
         self._latest[message.key] = channel, start_daemon_thread(serve)
@@ -72,50 +80,61 @@ class FileServer:
         for _, thread in self._latest.values():
             thread.join()
 
-    def _serve(self, channel: Channel, request: _Request) -> None:
+    def _serve(self, channel: Channel, request: _Request, turn: threading.Lock) -> None:
         folder = JobFolder(request.key)
         match request:
             case FillFolder():
-                _fill(channel, folder, request.layers)
+                _fill(channel, folder, request, turn)
             case FetchResults():
-                self._wanted[request.key] = request.paths
-                self._saved[request.key] = _send_results(channel, folder, request.paths)
+                self._saved[request.key] = _Saved(request.paths)
+                self._saved[request.key] = _send_results(channel, folder, request)
             case ClearFolder():
-                # The folder itself stays if it has output.
-                with contextlib.suppress(OSError):
-                    folder.clear(self._saved.pop(request.key, ()), self._wanted.pop(request.key, ()))
+                saved = self._saved.pop(request.key, _Saved())
+                with contextlib.suppress(OSError):  # The folder itself stays if it has output.
+                    folder.clear(saved.files, saved.links, saved.wanted)
 
 
-def _fill(channel: Channel, folder: JobFolder, layers: Sequence[Sequence[bytes]]) -> None:
+def _fill(channel: Channel, folder: JobFolder, request: FillFolder, turn: threading.Lock) -> None:
     if not folder.is_filling:
         raise TryAgain("the job's folder no longer waits for them")
     store = BlockStore()
 
-    def blocks(digests: Sequence[bytes]) -> Iterator[bytes]:
+    def download(digests: Iterable[bytes]) -> Iterator[bytes]:
         for batch in itertools.batched(digests, _BATCH_BLOCKS, strict=False):
-            wanted = dict.fromkeys((digest for digest in dict.fromkeys(batch) if not store.has(digest)), True)
-            if wanted:
-                channel.send(BlocksWanted(digests=[*wanted]))
-            for digest in batch:
-                channel.raise_if_aborted()
-                if wanted.pop(digest, False):
-                    store.add(block := channel.receive_block(digest), digest)
-                    yield block
-                else:
-                    yield store.read(digest)
+            channel.send(BlocksWanted(digests=batch))
+            yield from map(channel.receive_block, batch)
 
+    def stored(digests: Sequence[bytes]) -> Iterator[Block]:
+        lacking = [digest for digest in dict.fromkeys(digests) if not store.has(digest)]
+        for digest, block in zip(lacking, download(lacking), strict=True):
+            store.add(block, digest)
+        return map(path_unless_aborted, digests)
+
+    def path_unless_aborted(digest: bytes) -> str:
+        channel.raise_if_aborted()
+        return store.path(digest)
+
+    layers: list[tuple[Manifest, Iterator[Block]]] = []
     with store.adding():
-        manifests = [Manifest.from_map(decode(b"".join(blocks(layer)))) for layer in layers]
-        folder.fill([(manifest, blocks(manifest.blocks)) for manifest in manifests])
+        with turn:
+            for layer in request.layers:
+                stored(layer)
+                layers.append((manifest := store.read_manifest(layer), stored(manifest.blocks)))
+        if request.own_layer:
+            manifest = Manifest.from_map(decode(b"".join(download(request.own_layer))))
+            layers.append((manifest, download(manifest.blocks)))
+        folder.fill(layers)
 
 
-def _send_results(channel: Channel, folder: JobFolder, wanted: Sequence[bytes]) -> list[FileEntry]:
-    """Sends a job's results, and returns those that were saved."""
-    listing = folder.list_results(wanted)
-    entries = [*map(FileEntry._make, listing.files)]
+def _send_results(channel: Channel, folder: JobFolder, request: FetchResults) -> _Saved:
+    listing, entries = folder.list_results(request.paths, lists_all_kinds=request.wants_all_kinds)
     channel.send_blocks(split_into_blocks(pack_fields(listing.to_map())))
     try:
-        channel.send_blocks(read_blocks(folder.path, ((entry, entry.name) for entry in entries)))
+        channel.send_blocks(read_blocks(folder.path, entries))
     except OSError as error:
         raise TryAgain(f"{os.fsdecode(error.filename)}: {error.strerror}") from None
-    return [*itertools.compress(entries, channel.receive(ResultsSaved).flags)]
+    saved = channel.receive(ResultsSaved)
+    links = (name for name, _ in listing.links)
+    return _Saved(
+        request.paths, [*itertools.compress(entries, saved.flags)], [*itertools.compress(links, saved.link_flags)]
+    )

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
+from ....capabilities.support.phrases import join_truncated
 from ..model.spec import FileSet, Variables
 
 # The variables whose paths would lead a job back to the node's own copy of the folder.
@@ -14,12 +16,81 @@ _PATH_VARIABLES = (b"PATH", b"PYTHONPATH", b"SLURM_SUBMIT_DIR")
 _KEY_OF_ARGUMENT = re.compile(rb"\A[\w.+-]+=")
 # The names that are sent or fetched only if the user names them: git's own folder, and the usual places of secrets.
 _PRIVATE_NAME = re.compile(
-    rb"\.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)|.*\.env|id_(rsa|ecdsa|ed25519)", re.DOTALL
+    rb"""
+    \.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)
+    | .*\.env
+    | id_(rsa|dsa|ecdsa|ed25519) (?!.*\.pub\Z) ([-_.\d].*)?  # with any suffix, such as _sk or _github
+    """,
+    re.DOTALL | re.VERBOSE,
 )
+REMOVED_FOLDER = b".shoal-removed"
+# The number of links after which Linux gives up on a path.
+_MAX_LINKS = 40
+
+
+def is_shoals_own(file_name: bytes) -> bool:
+    """Returns True for what never travels: the folder of deleted files, and a result that is being written."""
+    return file_name.startswith(b".shoal-") and (file_name == REMOVED_FOLDER or file_name.endswith(b".part"))
 
 
 def is_private(file_name: bytes) -> bool:
-    return _PRIVATE_NAME.fullmatch(file_name) is not None
+    return _PRIVATE_NAME.fullmatch(file_name) is not None or is_shoals_own(file_name)
+
+
+def list_names(names: Collection[bytes], total: int = 0, *, limit: int = 3) -> str:
+    """Returns the first few of the names, or of `total` names, for a message."""
+    return join_truncated([*map(os.fsdecode, itertools.islice(names, limit))], total or len(names))
+
+
+def parent_of(name: bytes) -> bytes:
+    """Returns the name of the folder that holds a name, or b"" for the top."""
+    return name.rpartition(b"/")[0]
+
+
+def lineage(name: bytes) -> list[bytes]:
+    """Returns the names that lead to a name, and that name: `a`, `a/b` and `a/b/c`."""
+    return [*itertools.accumulate(name.split(b"/"), lambda folder, part: folder + b"/" + part)] if name else []
+
+
+def strip_root(path: bytes, roots: Iterable[bytes]) -> bytes | None:
+    """Returns the rest of an absolute path that begins with one of `roots`, as it is written; or None."""
+    return next((path[len(root) :].lstrip(b"/") for root in roots if is_within(path, [root])), None)
+
+
+def follow(
+    name: bytes, roots: Sequence[bytes], read_link: Callable[[bytes], bytes | None]
+) -> tuple[bytes | None, list[bytes]]:
+    """Returns the name to which a name leads, and the links on the way. The first is None if any step leads out.
+
+    `read_link` returns the target of a name that is a link. `roots` are the folder's absolute paths.
+    """
+    reached: list[bytes] = []
+    links: list[bytes] = []
+    ahead = name.split(b"/")[::-1]
+    while ahead:
+        part = ahead.pop()
+        if part == b"..":
+            if not reached:
+                return None, links
+            reached.pop()
+        elif part not in (b"", b"."):
+            if (target := read_link(step := b"/".join((*reached, part)))) is None:
+                reached.append(part)
+                continue
+            links.append(step)
+            if target.startswith(b"/"):
+                reached, target = [], strip_root(target, roots)
+            if target is None or len(links) > _MAX_LINKS:
+                return None, links
+            ahead += target.split(b"/")[::-1]
+    return b"/".join(reached) or b".", links
+
+
+def relative_target(link: bytes, name: bytes) -> bytes:
+    """Returns the target with which the link of this name leads to `name`, which may have `..` in it."""
+    if b".." in name.split(b"/"):  # After a link, `..` does not undo the step before it.
+        return b"../" * link.count(b"/") + name
+    return os.path.relpath(b"/" + name, b"/" + parent_of(link))
 
 
 def is_fetched(name: bytes, wanted: Iterable[bytes]) -> bool:

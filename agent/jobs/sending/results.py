@@ -1,4 +1,9 @@
-"""Saves fetched files in the user's folder, and never over a file that the job's attempt has not received."""
+"""`ResultSaver`: applies the difference that a job has made to its copy to the user's folder.
+
+A result changes a name only if home still has what the attempt received there, which may be nothing. Anything else is a
+*clash*: home keeps the name, and the result goes beside it. What home already has needs no change, so each step may be
+repeated after a crash.
+"""
 
 from __future__ import annotations
 
@@ -6,97 +11,269 @@ import contextlib
 import errno
 import fcntl
 import filecmp
+import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 
+from ..model.spec import FileSet
 from ..system import state_dirs
 from .block_store import BlockStore
-from .blocks import BlockStream, FileEntry
-from .paths import is_fetched, name_of
+from .blocks import BlockStream, FileEntry, open_to_read
+from .home_folder import HomeFolder, is_folder, status_at
+from .paths import is_fetched, lineage, parent_of
+from .received import Received
+from .removed import RemovedFiles
 
-
-def passes_no_link(root: bytes, name: bytes) -> bool:
-    """Returns True if no part of `name` is a link."""
-    path = os.path.normpath(os.path.join(os.path.realpath(root), name))
-    return os.path.realpath(path) == path
+# Says whether what is at a path, with this status, equals a result.
+type _Comparison = Callable[[bytes, os.stat_result], bool]
 
 
 class ResultSaver:
-    """Saves the results of one copy of a job in `root`.
+    """Saves the results of one copy of a job. Its methods raise OSError.
 
-    `received` has the files that the copy was sent, by their names in the job. Each entry has its name in `root`. A
-    result that cannot have its own name gets `tag` appended. `key` is unique to the copy.
+    A result that cannot have its own name gets `tag` appended. `key` is unique to the copy.
     """
 
-    def __init__(
-        self, root: bytes, wanted: Sequence[bytes], received: Mapping[bytes, FileEntry], key: str, tag: str
-    ) -> None:
-        self._root = root
-        self._wanted = wanted
+    def __init__(self, files: FileSet, received: Received, key: str, tag: str) -> None:
+        self._files = files
+        self._home = HomeFolder(files.roots, files.places)
         self._received = received
         self._suffix = f".shoal-{tag}".encode()
         # A repeated fetch uses the same name, and so removes what a crash has left.
         self._temporary_name = f".shoal-{key}.part".encode()
-        self._folders: set[bytes] = set()
+        self._folder_paths = {b"": files.root}
+        self._displaced_folders: set[bytes] = set()
+        self._changed_folders: set[bytes] = set()
         self.may_replace: bool = True
-        """False for an attempt that another has superseded. All its results are saved beside their names."""
+        """False for a superseded attempt. Its results go beside their names, and it deletes nothing."""
+        self.own_digests: Mapping[bytes, bytes] | None = None
+        """The `digests` of the task's earlier attempts; None for a job that is never retried."""
+        self.digests: dict[bytes, bytes] = {}
+        """The SHA-256 of each saved file that the job itself has added to the user's folder."""
+        self.changed: set[bytes] = set()
+        """The names that the job has changed in its copy, whatever has become of them."""
+        self.clashes: dict[bytes, bytes] = {}
+        """Maps each name that home has kept to the file name of the result beside it, or to b"" for a deletion."""
+        self.removed: RemovedFiles = RemovedFiles(self._home, tag)
+        self.spared: list[bytes] = []
+        """The deleted folders that stay, because home has more in them."""
 
-    def save(self, entry: FileEntry, stream: BlockStream) -> bytes:
-        """Saves the next file of the stream, and returns its name in `root`. Raises OSError."""
+    def save_folder(self, name: bytes, mode: int) -> None:
+        self._accept(name)
+        self._folder(name, mode & 0o777 | 0o700)
+
+    def save_file(self, entry: FileEntry, stream: BlockStream) -> None:
+        """Saves the next file of the stream."""
         stream.begin_file(entry)
-        folder = self._prepare_folder(entry.name)
-        temporary = os.path.join(folder, self._temporary_name)
+        name, digest = entry.name, hashlib.sha256()
+        with self._temporary_for(name) as temporary:
+            is_own = self.own_digests is not None and not self._received.is_from_submission(name)
+            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                stream.write_file(file.fileno(), entry, digest.update if is_own else None)
+                os.fsync(file.fileno())
+
+            def is_equal(path: bytes, status: os.stat_result) -> bool:
+                filecmp.clear_cache()
+                return stat.S_ISREG(status.st_mode) and filecmp.cmp(temporary, path, shallow=False)
+
+            with _saving_alone():
+                if not (self._try_replace_with_file(entry, temporary) or self._is_no_change(entry, temporary)):
+                    self._put_beside_unless_there(name, temporary, is_equal)
+        if is_own and name not in self.clashes:
+            self.digests[name] = digest.digest()
+
+    def _try_replace_with_file(self, entry: FileEntry, temporary: bytes) -> bool:
+        status = status_at(path := self._path(entry.name))
+        received = self._received.tree.files.get(entry.name)
+        if status is None:
+            is_free = self._is_displaced(entry.name) or (self.may_replace and received is None)
+        elif is_folder(status):
+            is_free = self._try_clear_away(entry.name, status)
+        else:
+            is_free = self._is_as_received(entry.name, status)
+            if is_free and received is not None and received.mode == entry.mode:  # The user may have changed it since.
+                os.chmod(temporary, status.st_mode & 0o777)
+        if is_free:
+            os.replace(temporary, path)
+        return is_free
+
+    def _is_no_change(self, entry: FileEntry, temporary: bytes) -> bool:
+        """Returns True for a file that the job has not written, but only linked or moved back and forth."""
+        received = self._received.tree.files.get(entry.name)
+        if received is None or (received.mode, received.mtime_ns) != (entry.mode, entry.mtime_ns):
+            return False
+        return self._received.has_contents(entry.name, temporary)
+
+    def save_link(self, name: bytes, target: bytes) -> None:
+        first_step = os.path.normpath(os.path.join(parent_of(name), target)).partition(b"/")[0]
+        if b"\0" in target or first_step in (b"", b".."):
+            raise OSError(errno.EPERM, "it leads out of the working directory")
+        with self._temporary_for(name) as temporary, _saving_alone():
+            os.symlink(target := self._home.target_at_home(name, target), temporary)
+            status = status_at(path := self._path(name))
+            if status is None or stat.S_ISLNK(status.st_mode):
+                is_free = status is None if self._is_displaced(name) else self.may_replace
+            else:
+                is_free = self._try_clear_away(name, status)
+            if is_free:
+                os.replace(temporary, path)
+            else:
+                self._put_beside_unless_there(
+                    name, temporary, lambda path, status: stat.S_ISLNK(status.st_mode) and os.readlink(path) == target
+                )
+
+    def delete(self, names: Iterable[bytes]) -> None:
+        """Deletes names at home, but none if that would be a clash for any of them."""
+        # What was in a folder that has become a file or a link has gone with that folder.
+        replaced = self.changed.difference(self._folder_paths)
+        doomed = sorted((name for name in names if replaced.isdisjoint(lineage(name))), reverse=True)
+        for name in doomed:
+            self._accept(name)
+        with _saving_alone():
+            present = {name: status for name in doomed if (status := self._home.status(name)) is not None}
+            for name in doomed:
+                if not self._may_delete(name, present.get(name)):
+                    self.clashes[name] = b""
+            for name, status in () if self.clashes else present.items():
+                self._delete(name, status)
+                self._changed_folders.add(os.path.dirname(self._home.path(name)))
+
+    def _may_delete(self, name: bytes, status: os.stat_result | None) -> bool:
+        if status is None:  # It may be behind a link.
+            return not os.path.lexists(self._home.path(name))
+        return name in self._received.tree.folders if is_folder(status) else self._is_as_received(name, status)
+
+    def _delete(self, name: bytes, status: os.stat_result) -> None:
+        path = self._home.path(name)
+        if not is_folder(status):
+            if self._is_from_earlier_attempt(name, status):
+                os.unlink(path)
+            else:
+                self.removed.take(name)
+        elif name in self._home.places or os.listdir(path):
+            self.spared.append(name)
+        else:
+            os.rmdir(path)
+
+    def _is_from_earlier_attempt(self, name: bytes, status: os.stat_result) -> bool:
+        if (digest := (self.own_digests or {}).get(name)) is None or not stat.S_ISREG(status.st_mode):
+            return False
+        with open(open_to_read(path := self._home.path(name)), "rb") as file:
+            is_equal = hashlib.file_digest(file, "sha256").digest() == digest
+        return is_equal and FileEntry.of(name, status).matches(os.lstat(path))
+
+    def flush(self) -> None:
+        """Makes the changes so far survive a power cut."""
+        for folder in self.removed.changed_folders | self._changed_folders:
+            with contextlib.suppress(FileNotFoundError):
+                state_dirs.sync_directory(os.fsdecode(folder))
+        self._changed_folders.clear()
+        self.removed.changed_folders.clear()
+
+    def _accept(self, name: bytes) -> None:
+        """Records a changed name. The node may have sent any."""
+        is_plain = b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
+        if not (is_plain and is_fetched(name, self._files.fetch)):
+            raise OSError(errno.EPERM, "it would be written outside the paths of --fetch")
+        self.changed.add(name)
+
+    @contextlib.contextmanager
+    def _temporary_for(self, name: bytes) -> Generator[bytes]:
+        """Makes the folders of a result, and yields a free path from which it can be renamed into place."""
+        self._accept(name)
+        self._folder(parent_of(name))
+        folder = os.path.dirname(self._path(name))
+        self._changed_folders.add(folder)
+        temporary = folder + b"/" + self._temporary_name
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
         try:
-            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                stream.write_file(file.fileno(), entry)
-                os.fsync(file.fileno())
-            with _saving_alone():
-                return self._put_in_place(temporary, entry.name)
+            yield temporary
         finally:
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
 
-    def flush(self) -> None:
-        """Makes the names of the saved files survive a power cut. Raises OSError."""
-        for folder in self._folders:
-            state_dirs.sync_directory(os.fsdecode(os.path.join(self._root, folder)))
+    def _is_displaced(self, name: bytes) -> bool:
+        """Returns True for a name in a folder that has gone beside its own name."""
+        return parent_of(name) in self._displaced_folders
 
-    def _prepare_folder(self, name: bytes) -> bytes:
-        """Creates the folder of a result, and returns its path. The node may have sent any name."""
-        parent = os.path.dirname(name)
-        is_plain = b"\0" not in name and name not in (b"", b".") and name == name_of(name, self._root)
-        if not (is_plain and is_fetched(name, self._wanted) and passes_no_link(self._root, parent)):
-            raise OSError(errno.EPERM, "it would be written outside the paths of --fetch")
-        os.stat(self._root)  # a deleted or unmounted working directory must not be created
-        os.makedirs(os.path.join(self._root, parent), exist_ok=True)
-        self._folders.update(itertools.accumulate(parent.split(b"/"), os.path.join, initial=b""))
-        return os.path.join(self._root, parent)
+    def _path(self, name: bytes) -> bytes:
+        """Returns the path for a name whose folder has been made."""
+        if name in self._home.places and not self._is_displaced(name):
+            return self._home.places[name]
+        return self._folder_paths[parent_of(name)] + b"/" + os.path.basename(name)
 
-    def _put_in_place(self, temporary: bytes, name: bytes) -> bytes:
-        received = self._received.get(name)
-        own = [received.name if received else name] if self.may_replace else []
-        beside = (name + self._suffix + (b"-%d" % number) * (number > 1) for number in itertools.count(1))
-        for candidate in itertools.chain(own, beside):
-            path = os.path.join(self._root, candidate)
-            status = None
-            with contextlib.suppress(FileNotFoundError):
-                status = os.lstat(path)
-            if status is None or (received and candidate in own and received.matches(status)):
+    def _folder(self, name: bytes, mode: int = 0o777) -> None:
+        """Finds or makes a folder, and those above it; but not the working directory, which may be unmounted."""
+        for each in () if name in self._folder_paths else lineage(name):
+            if each not in self._folder_paths:
+                with _saving_alone():
+                    self._folder_paths[each] = self._find_or_make_folder(each, mode if each == name else 0o777)
+
+    def _find_or_make_folder(self, name: bytes, mode: int) -> bytes:
+        status = status_at(path := self._path(name))
+        if status is None and name in self._home.places and name in self._received.tree.folders:
+            raise FileNotFoundError(errno.ENOENT, f"{os.fsdecode(path)} is missing")
+        if status is None:
+            is_free = self.may_replace or self._is_displaced(name)
+        else:
+            is_free = is_folder(status) or self._try_clear_away(name, status)
+        if not is_free:
+            path = next(each for each in self._paths_beside(name) if not os.path.lexists(each) or _is_folder_at(each))
+            self.clashes[name] = os.path.basename(path)
+        if not is_free or self._is_displaced(name):
+            self._displaced_folders.add(name)
+        if not _is_folder_at(path):
+            os.mkdir(path, mode)
+        self._changed_folders.add(os.path.dirname(path))
+        return path
+
+    def _is_as_received(self, name: bytes, status: os.stat_result) -> bool:
+        is_ours = self.may_replace and not self._is_displaced(name)
+        return is_ours and self._received.is_unchanged(self._home, name, status)
+
+    def _try_clear_away(self, name: bytes, status: os.stat_result) -> bool:
+        """Makes room for a result of another kind, such as a file for a folder, if the job received all that goes."""
+        if not self._files.mirrors_changes or name in self._home.places:
+            return False
+        if not self.may_replace or self._is_displaced(name):
+            return False
+        unchecked = [(name, status)]
+        while unchecked:
+            each, status = unchecked.pop()
+            if each in self._home.places or not self._may_delete(each, status):
+                return False
+            if is_folder(status):
+                with os.scandir(self._home.path(each)) as children:
+                    unchecked += ((each + b"/" + child.name, child.stat(follow_symlinks=False)) for child in children)
+        self.removed.take(name)
+        return True
+
+    def _paths_beside(self, name: bytes) -> Iterator[bytes]:
+        first = self._path(name) + self._suffix
+        return itertools.chain([first], (first + b"-%d" % number for number in itertools.count(2)))
+
+    def _put_beside_unless_there(self, name: bytes, temporary: bytes, is_equal: _Comparison) -> None:
+        if (status := status_at(self._path(name))) is not None and is_equal(self._path(name), status):
+            return
+        for path in self._paths_beside(name):
+            if (status := status_at(path)) is None:
                 os.replace(temporary, path)
-                return candidate
-            filecmp.clear_cache()
-            if stat.S_ISREG(status.st_mode) and filecmp.cmp(temporary, path, shallow=False):
-                return candidate
-        raise AssertionError  # the names never end
+            if status is None or is_equal(path, status):
+                self.clashes[name] = os.path.basename(path)
+                return
+
+
+def _is_folder_at(path: bytes) -> bool:
+    return is_folder(status_at(path))
 
 
 @contextlib.contextmanager
 def _saving_alone() -> Generator[None]:
     """Keeps the user's other jobs from saving, so that two of them cannot both find a name free."""
-    with open(os.path.join(BlockStore().directory, "saving.lock"), "ab") as lock:
+    state_dirs.make_private_directory(directory := BlockStore().directory)
+    with open(os.path.join(directory, "saving.lock"), "ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

@@ -1,41 +1,41 @@
-"""Stores the files of `--send` as they are now, and makes a job refer to them."""
+"""Stores the files of `--send` and `--fetch` as they are now, and makes a job refer to them."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import glob
-import itertools
 import os
 import re
-import stat
-import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
-from ....capabilities.support.phrases import join_truncated
-from ...errors import ShoalError, UsageError
-from ...protocol.frames import pack_fields
+from ...errors import UsageError
 from ..keeper.started_script import find_started_script, with_started_script
-from ..model.spec import FileSet, JobSpec
-from ..system import state_dirs
-from .block_store import BlockStore, Manifest
-from .blocks import FileEntry, read_blocks, split_into_blocks
-from .choosing import Selection
-from .paths import is_within, name_of
-from .results import passes_no_link
+from ..model.spec import FileSet, JobSpec, with_task_value
+from .block_store import BlockStore
+from .blocks import mtime_of
+from .choosing import MAX_FILES, MAX_UNNAMED_BYTES, Selection
+from .home_folder import HomeFolder
+from .manifest import Manifest
+from .paths import REMOVED_FOLDER, follow, is_within, lineage, list_names, name_of, parent_of
+from .storing import explaining_errors, store_snapshot
 from .unsent import find_unsent
 
 _MAX_NAMES_IN_NOTE = 10
-# Hashing and writing release the GIL, so a few threads keep up with the reading.
-_THREADS = 4
 
 
-def with_snapshot(
-    spec: JobSpec, send: Sequence[str], fetch: Sequence[str], task_values: Sequence[bytes] = (), *, is_durable: bool
+def with_snapshot(  # noqa: PLR0913 - the parts of a job that name files
+    spec: JobSpec,
+    send: Sequence[str],
+    fetch: Sequence[str],
+    task_values: Sequence[bytes] = (),
+    *,
+    script: bytes = b"",
+    is_durable: bool,
 ) -> tuple[JobSpec, list[str]]:
-    """Returns the job with a snapshot of its files, and a warning if some were left out. Raises ShoalError.
+    """Returns the job with a snapshot of its files, and warnings about those left out. Raises ShoalError.
 
-    `task_values` are what `{}` stands for in an array. With `is_durable`, the snapshot survives a power cut.
+    `task_values` are what `{}` stands for in an array, and `script` is the text of a batch script. With `is_durable`,
+    the snapshot survives a power cut.
     """
     if not send:
         raise UsageError("--fetch needs --send", hint="add --send .")
@@ -43,51 +43,105 @@ def with_snapshot(
     roots = [*dict.fromkeys((root, os.path.realpath(root)))]
     named = [_name_of_flag("--send", path, roots) for path in send]
     wanted = [_name_of_flag("--fetch", path, roots) for path in fetch]
-    for name in wanted:
-        if not passes_no_link(root, name):
-            hint = "results are saved only inside the working directory"
-            raise UsageError(f"--fetch {os.fsdecode(name)} leads through a link", hint=hint)
-        if b"*" in name:
-            raise UsageError(f"--fetch {os.fsdecode(name)}: patterns are not expanded", hint="name the files' folder")
-    # The checkpoint that a job resumes from does not exist at its first run.
-    named = [name for name in named if os.path.lexists(os.path.join(root, name)) or not is_within(name, wanted)]
+    if pattern := next((name for name in wanted if b"*" in name), None):
+        raise UsageError(f"--fetch {os.fsdecode(pattern)}: patterns are not expanded", hint="name the files' folder")
 
-    with _explaining_errors():
-        selection = Selection(root, named)
-        folders = [[name, status.st_mode & 0o777, status.st_mtime_ns] for name, status in selection.folders.items()]
-        folders += [[name, 0o777, time.time_ns()] for name in _result_folders(root, fetch, wanted, selection)]
-        files = [(entry, name) for name, entry in selection.files.items()]
-        empty = Manifest(files=[], blocks=[], folders=folders, links=[*selection.links.items()])
-        manifest = _store_snapshot(root, files, empty, is_durable=is_durable)
+    choice = FileChoice(FileSet(roots=roots, manifest=(), send=named, fetch=wanted), task_values)
+    for path, name in zip(fetch, wanted, strict=True):
+        for folder in lineage(name if path.endswith("/") else parent_of(name)):
+            if folder in choice.selection.files:
+                raise UsageError(f"--fetch treats {os.fsdecode(folder)} as a folder, but it is a file")
+    spec = _with_paths_of_venv(spec, roots, choice.selection)
+    unsent = find_unsent(spec, choice.files, choice.selection, task_values, script)
 
-    spec = _with_paths_of_venv(spec, roots, selection)
-    file_set = FileSet(roots=roots, manifest=manifest, send=named, fetch=wanted)
-    file_set = file_set.replace(unsent=find_unsent(spec, file_set, selection, task_values))
     # A snapshot is never edited. But an absolute path of a script that was not sent leads to the node's own copy.
     terms = spec.terms.replace(script=b"", script_sum=None)
-    if os.path.isabs(script := find_started_script(spec.arguments, root)) and not selection.has(
-        name_of(script, root) or b""
-    ):
+    started = find_started_script(spec.arguments, root)
+    if os.path.isabs(started) and not choice.selection.has(name_of(started, root) or b""):
         terms = with_started_script(terms, spec.arguments, root)
-    spec = spec.replace(files=file_set, terms=terms)
-    omitted = sorted(map(os.fsdecode, {*selection.left_out}), key=lambda name: (name.count("/"), name))
-    note = f"not sent: {join_truncated(omitted[:_MAX_NAMES_IN_NOTE], len(omitted))}; --send NAME sends one"
-    return spec, [note] if omitted else []
+    return spec.replace(
+        files=choice.store(is_durable=is_durable).replace(unsent=unsent), terms=terms
+    ), choice.warnings()
 
 
-def snapshot_of_results(root: bytes, sources: Mapping[bytes, bytes]) -> list[bytes]:
-    """Stores files that were fetched earlier, and returns the digests of their manifest. Raises ShoalError.
+class FileChoice:
+    """What the `send` and `fetch` of a job take from the user's folder now. Raises ShoalError."""
 
-    `sources` maps each name in the job to the name under which the file was saved. Deleted files are left out.
-    """
-    files: list[tuple[FileEntry, bytes]] = []
-    with _explaining_errors():
-        for name, source in sorted(sources.items()):
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                if stat.S_ISREG((status := os.lstat(os.path.join(root, source))).st_mode):
-                    files.append((FileEntry.of(name, status), source))
-        renamed = {name: source for name, source in sources.items() if name != source}
-        return _store_snapshot(root, files, Manifest(files=[], blocks=[], sources=renamed), is_durable=False)
+    def __init__(self, files: FileSet, task_values: Sequence[bytes]) -> None:
+        self._places: dict[bytes, bytes] = {}
+        self._home = HomeFolder(files.roots, self._places)
+        self._named = files.send
+        self._inner_links: list[bytes] = []
+        self._too_large: list[bytes] = []
+        with explaining_errors():
+            wanted = [*dict.fromkeys(each for name in files.fetch for each in (name, self._resolve(name)))]
+            expanded = {name: _expand(name, files.roots, task_values) for name in wanted if name != b"."}
+            for name in (each for template, names in expanded.items() for each in names if each != template):
+                self._resolve_outer_links(name)
+            # The checkpoint that a job resumes from does not exist at its first run.
+            named = [
+                name for name in files.send if os.path.exists(self._home.path(name)) or not is_within(name, wanted)
+            ]
+            self.selection: Selection = Selection(self._home, named)
+            for link in self._inner_links:
+                self.selection.add_link(link)
+            for template, names in expanded.items():
+                if not self.selection.try_add_fetched([name for name in names if name not in named]):
+                    self._too_large.append(template)
+        self.files: FileSet = files.replace(fetch=wanted, places=self._places or None, mirrors_changes=True)
+
+    def _resolve(self, wanted: bytes) -> bytes:
+        """Returns the name under which a job's copy has a path of `--fetch`.
+
+        A link within the folder stays a link, and its target is fetched too. Any other is replaced by its target.
+        """
+        reached, links = follow(wanted, self._home.roots, self._home.read_link)
+        if reached is None or any(is_within(name, links) for name in self._named):
+            self._add_places(wanted)
+            return wanted
+        self._inner_links += links
+        return reached
+
+    def _resolve_outer_links(self, wanted: bytes) -> None:
+        if follow(wanted, self._home.roots, self._home.read_link)[0] is None:
+            self._add_places(wanted)
+
+    def _add_places(self, wanted: bytes) -> None:
+        for name in lineage(wanted):
+            if os.path.islink(path := self._home.path(name)):
+                self._places[name] = os.path.realpath(path)
+
+    def store(self, *, is_durable: bool) -> FileSet:
+        """Takes the snapshot, and returns the job's files with it."""
+        selection, store = self.selection, BlockStore()
+        folders = sorted((name, each.st_mode & 0o777, mtime_of(each)) for name, each in selection.folders.items())
+        manifest = Manifest(folders=folders, links=sorted(selection.links.items()))
+        with explaining_errors():
+            digests = store_snapshot(store, self._home, selection.files.values(), manifest, is_durable=is_durable)
+            store.hold(digests)
+        return self.files.replace(manifest=digests)
+
+    def warnings(self) -> list[str]:
+        with explaining_errors():
+            omitted = sorted(self.selection.left_out | self.selection.links_out(), key=lambda n: (n.count(b"/"), n))
+        texts = [f"not sent: {list_names(omitted, limit=_MAX_NAMES_IN_NOTE)}; --send NAME sends one"] if omitted else []
+        return [*texts, *map(_describe_large_result, self._too_large)]
+
+
+def _describe_large_result(wanted: bytes) -> str:
+    common = os.fsdecode(parent_of(wanted.partition(b"{}")[0]) if b"{}" in wanted else wanted)
+    return (
+        f"--fetch {os.fsdecode(wanted)} is not sent, because of its size (over {MAX_UNNAMED_BYTES >> 20}MiB or "
+        f"{MAX_FILES} files), so a task that rewrites one of its files will fail; add --send {common or 'NAME'}"
+    )
+
+
+def _expand(name: bytes, roots: Sequence[bytes], task_values: Sequence[bytes]) -> list[bytes]:
+    """Returns what a name of `--fetch` stands for in the tasks of an array."""
+    if b"{}" not in name or not task_values:
+        return [name]
+    names = (name_of(with_task_value(name, value), *roots) for value in task_values)
+    return [each for each in names if each and each != b"."]
 
 
 def _name_of_flag(flag: str, path: str, roots: Sequence[bytes]) -> bytes:
@@ -95,54 +149,9 @@ def _name_of_flag(flag: str, path: str, roots: Sequence[bytes]) -> bytes:
         raise UsageError(f"{flag} needs a path, and got {path!r}")
     if (name := name_of(os.fsencode(path), *roots)) is None:
         raise UsageError(f"{flag} {path} is outside the working directory", hint="start in a folder above it")
+    if REMOVED_FOLDER in name.split(b"/"):
+        raise UsageError(f"{flag} {path}: deleted files do not travel", hint="move them back first")
     return name
-
-
-def _result_folders(root: bytes, typed: Sequence[str], names: Sequence[bytes], selection: Selection) -> set[bytes]:
-    """Returns the folders that a program expects for its results, but that are not sent, as when git ignores them.
-
-    Raises UsageError if a sent file is in the way of one, since no node could then fill the job's folder.
-    """
-    folders = {
-        name if path.endswith("/") or os.path.isdir(os.path.join(root, name)) else os.path.dirname(name)
-        for path, name in zip(typed, names, strict=True)
-    }
-    # In an array, only a task knows what `{}` stands for.
-    folders = {re.sub(rb"(?s)/?[^/]*\{\}.*", b"", name) for name in folders}
-    for folder in folders:
-        for name in itertools.accumulate(folder.split(b"/"), os.path.join):
-            if name in selection.files:
-                raise UsageError(f"--fetch treats {os.fsdecode(name)} as a folder, but it is a file")
-    return folders - {b"", b".", *selection.folders}
-
-
-@contextlib.contextmanager
-def _explaining_errors() -> Generator[None]:
-    try:
-        yield
-    except OSError as error:
-        store = BlockStore().directory
-        path = os.fsdecode(error.filename or store)
-        if path.startswith(store):
-            raise ShoalError(f"cannot keep a copy of the files to send in {store}: {error.strerror}") from None
-        raise UsageError(f"cannot send {path}: {error.strerror}") from None
-
-
-def _store_snapshot(
-    root: bytes, files: Sequence[tuple[FileEntry, bytes]], manifest: Manifest, *, is_durable: bool
-) -> list[bytes]:
-    """Stores the files, and `manifest` completed with them. Returns the digests of that manifest."""
-    from concurrent.futures import ThreadPoolExecutor  # slow to import, and every job queue loads this module
-
-    store = BlockStore()
-    add = functools.partial(store.add, is_durable=is_durable)
-    with store.adding(), ThreadPoolExecutor(_THREADS) as threads:
-        blocks = [*threads.map(add, read_blocks(root, files), buffersize=2 * _THREADS)]
-        manifest = manifest.replace(files=[tuple(entry) for entry, _ in files], blocks=blocks)
-        digests = [*map(add, split_into_blocks(pack_fields(manifest.to_map())))]
-    if is_durable:
-        state_dirs.sync_directory(store.directory)
-    return digests
 
 
 def _with_paths_of_venv(spec: JobSpec, roots: Sequence[bytes], selection: Selection) -> JobSpec:

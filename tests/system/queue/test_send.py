@@ -77,34 +77,37 @@ def test_the_copy_has_the_chosen_files_with_their_links_modes_and_times(project)
     listing = "find . -type f | sort; readlink inner outer; stat -c %a,%Y a; cp -p a b"
     done = project.run(f"shoal exec --on beta --send . --send .env --fetch b -- sh -c '{listing}'")
     assert done.stdout.split() == ["./.env", "./.gitignore", "./a", "a", "/etc/hosts", "750,5"]
-    assert "not sent: .aws, data, venv;" in done.stderr
+    assert "not sent: .aws, data, outer, venv;" in done.stderr
     assert project.run("stat -c %a,%Y b").stdout == "750,5\n"
 
 
 def test_bad_input_is_refused_before_anything_runs(project, site):
-    project.run("truncate -s 300M large; ln -s /tmp link")
+    project.run("truncate -s 300M large; touch a")
+    local = project.submit("--on alpha -- sleep 600")
     other = site.beta.submit("-- true")
     refusals = {
         "shoal exec --send .": "the largest are large",
         "shoal exec --send ..": "outside the working directory",
         "shoal exec --fetch a": "needs --send",
-        "shoal exec --send large --fetch link/a": "through a link",
+        f"shoal submit --send a --after {local}": "has no --send",
         "cd; shoal exec --send .": "whole home",
         f"rm large; unset XDG_STATE_HOME; shoal submit --send . --after {other}@beta": "another node's queue",
     }
     for line, words in refusals.items():
         done = project.run(f"{line} --on beta -- touch ~/ran", check=False)
         assert (done.returncode, words in done.stderr) == (2, True), done.stderr
+    done = project.run('shoal exec --on beta --send a -- sh -c "touch ~/ran; cat $PWD/a"', check=False)
+    assert (done.returncode, "leads to the node's own files" in done.stderr) == (2, True)
     assert not (site.home() / "ran").exists()
+    project.run(f"shoal cancel {local}")
 
 
-def test_too_many_files_and_a_growing_file_are_refused(project):
-    project.run("mkdir many; cd many; seq 50001 | xargs touch; cd ..; truncate -s 200M log")
+def test_too_many_files_are_refused_but_a_growing_file_is_sent(project):
+    project.run("mkdir many; cd many; seq 50001 | xargs touch; cd ..; truncate -s 20M log")
     done = project.run("shoal exec --on beta --send many -- true", check=False)
     assert (done.returncode, "more than 50000 files" in done.stderr) == (2, True)
     grow = "while :; do echo >>log; done >/dev/null 2>&1 & trap 'kill $!' EXIT"
-    done = project.run(f"{grow}; shoal exec --on beta --send log -- true", check=False)
-    assert (done.returncode, "log: it changed while it was read" in done.stderr) == (2, True)
+    project.run(f"{grow}; shoal exec --on beta --send log -- test -s log")
 
 
 def test_an_editable_install_imports_the_sent_code(project, site):
@@ -118,18 +121,18 @@ def test_a_result_is_written_neither_through_a_link_nor_into_git(project):
     project.run("mkdir out elsewhere .git; ln -s ../elsewhere out/link; touch in")
     script = "mkdir -p out/link .git; touch out/link/a .git/HEAD out/b"
     done = project.run(f"shoal exec --on beta --send in --fetch . -- sh -c '{script}'", check=False)
-    assert (done.returncode, "outside the paths of --fetch" in done.stderr) == (4, True)
+    assert (done.returncode, "its version is out/link.shoal-" in done.stderr) == (4, True)
     assert (project.read("elsewhere"), project.read(".git"), (project.path / "out/b").exists()) == ({}, {}, True)
 
 
 def test_unused_contents_expire_on_both_sides_but_not_those_of_a_waiting_job(project, site):
     stores = (site.alpha.disk / "state/shoal/files", site.home() / ".local/state/shoal/files")
     project.run("echo unused >a; echo waiting >b; echo new >c; shoal exec --on beta --send a -- true")
-    gate = project.submit("--on alpha -- sh -c 'until [ -e go ]; do sleep 0.05; done'")
+    gate = project.submit("--on alpha --cwd ~ -- sh -c 'until [ -e go ]; do sleep 0.05; done'")
     job = project.submit(f"--on beta --after {gate} --send b -- grep waiting b")
     for path in (path for store in stores for path in store.iterdir()):
         os.utime(path, (0, time.time() - 8 * 86400))
-    project.run("shoal exec --on beta --send c -- true; touch go")
+    project.run("shoal exec --on beta --send c -- true; touch ~/go")
     assert project.wait(job)[0]["state"] == "done"
     assert [store for store in stores if (store / hashlib.sha256(b"unused\n").hexdigest()).exists()] == []
 
@@ -137,7 +140,7 @@ def test_unused_contents_expire_on_both_sides_but_not_those_of_a_waiting_job(pro
 def test_exec_exits_with_4_after_a_clash_or_a_path_that_no_copy_wrote(project):
     project.run("touch in; echo mine >result")
     line = "shoal exec --on beta --send in --fetch"
-    assert project.run(f"{line} result -- sh -c 'echo job >result'", check=False).returncode == 4
+    assert project.run(f"{line} . -- sh -c 'echo job >result'", check=False).returncode == 4
     assert sorted(project.read().values()) == ["", "job\n", "mine\n"]
     assert project.run(f"{line} absent -- true", check=False).returncode == 4
     project.run(f"{line} last --copies 2 -- sh -c '[ $SHOAL_RANK = 0 ] || {{ sleep 0.5; touch last; }}'")
@@ -158,12 +161,14 @@ def test_retries_and_later_jobs_get_what_was_fetched_after_any_end(project, site
     site.wait_until(lambda: not [*project.work.iterdir()], "the removal of the copies")
 
 
-def test_a_clash_leaves_a_task_done_and_a_missing_path_fails_it_without_stopping_other_copies(project):
+def test_a_clash_fails_a_task_for_good_and_a_missing_path_fails_it_without_stopping_other_copies(project):
     project.run("touch in")
-    tasks = project.wait(project.submit("--on beta --array 1-2 --send in --fetch last -- sh -c 'echo {} >last'"))
-    assert ([task["state"] for task in tasks], sorted(project.read().values())) == (["done"] * 2, ["", "1\n", "2\n"])
-    assert sum("saved last.shoal-" in (task["reason"] or "") for task in tasks) == 1
+    job = project.submit("--on beta --array 1-2 --retries 3 --send in --fetch last -- sh -c 'echo {} >last'")
+    done, failed = sorted(project.wait(job), key=lambda task: task["state"])
+    assert (done["state"], failed["state"], failed["attempt"]) == ("done", "failed", 1)
+    assert (sorted(project.read().values()), "is last.shoal-" in failed["reason"]) == (["", "1\n", "2\n"], True)
 
+    project.run("mkdir own")
     (task,) = project.wait(project.submit("--array 5 --send in --fetch 'own/{}.txt' -- touch 'own/{}.txt'"))
     assert (task["state"], project.read("own")) == ("done", {"5.txt": ""})
     project.run("rm -r own")
@@ -180,6 +185,15 @@ def test_python_sends_a_slurm_script_that_changes_to_its_submit_directory(projec
     call = "shoal.submit(['./job'], node='beta', send='.', fetch=[pathlib.Path('out')]).wait(100)"
     project.run(f'{sys.executable} -c "import pathlib, shoal; assert {call}"')
     assert project.read()["out"] == "1\n"
+
+
+def test_a_log_in_a_directory_that_the_node_lacks_falls_back_to_the_default(project, site):
+    site.beta.run(f"touch {project.inside}")
+    (task,) = project.wait(job := project.submit("--on beta --send . --log logs/a --error-log b -- sh -c 'ls /no >&2'"))
+    assert (task["exit_code"], "logs/a cannot be written on beta" in task["reason"]) == (2, True)
+    assert "/no" in project.run(f"shoal logs {job}").stdout
+    assert task["folders"][0].startswith(f"beta:{project.work}/")
+    site.beta.run(f"rm {project.inside}")
 
 
 def test_a_program_for_another_processor_is_noticed_after_it_has_arrived(project):
@@ -202,7 +216,7 @@ def test_a_full_disk_is_named_and_loses_nothing(project, site, full, words):
         "node": (site.beta, site.home() / ".local"),
         "results": (site.alpha, project.inside / "out"),
     }[full]
-    project.run("head -c 3000000 /dev/urandom >in")
+    project.run("head -c 3000000 /dev/urandom >in; mkdir out")
     machine.run(f"mkdir -p {folder}")
     machine.run(f"mount -t tmpfs -o size=2m none {folder}", "root")
     try:

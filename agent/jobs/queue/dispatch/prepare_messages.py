@@ -74,6 +74,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             is_local=is_local,
             log=batch.expand_log_pattern(batch.log, placeholders) if batch.log else default_log,
             error_log=batch.error_log and batch.expand_log_pattern(batch.error_log, placeholders),
+            fallback_log=b"" if spec.files is None else default_log,
             truncates_log=is_first and batch.truncates_log and not batch.is_log_shared(batch.log),
             truncates_error_log=is_first and batch.truncates_error_log and not batch.is_log_shared(batch.error_log),
             heading="".join(f"shoal: {note}\n" for note in notes),

@@ -1,0 +1,260 @@
+"""What `--fetch` does to the user's folder."""
+
+import errno
+import os
+import shutil
+import subprocess
+
+import pytest
+from shoal.agent.jobs.queue.batch import JobId
+from shoal.agent.jobs.sending import blocks, job_folder, node_side
+from shoal.agent.jobs.sending.home_side import Fetch, failures_of
+
+from tests.unit.agent.jobs.sending.rig import Copy, read, sent, snapshot, write
+
+
+def run(copy, script):
+    subprocess.run(["sh", "-ec", script], cwd=copy.folder, check=True)
+    return copy
+
+
+def test_a_result_takes_a_name_only_if_home_has_what_was_received_or_the_same(project):
+    write(project, {f"out/{name}": "old" for name in ("sent", "touched", "edited", "deleted", "linked", "gone")})
+    copy = sent(project, fetch="out")
+    write(project, {"out/touched": "old", "out/equal": "job", "out/edited.shoal-7": "taken"})
+    write(project, dict.fromkeys(("out/edited", "out/linked", "out/added"), "you"))
+    (project / "out/deleted").unlink()
+    (project / "out/sent").chmod(0o600)
+    write(copy.folder, {f"out/{name}": "job" for name in ("sent", "touched", "edited", "deleted", "equal", "added")})
+    fetch = run(copy, "ln out/linked other; rm other out/gone").fetch()
+    from_job = dict.fromkeys(
+        ("sent", "touched", "equal", "edited.shoal-7-2", "deleted.shoal-7", "added.shoal-7"), "job"
+    )
+    own = {"edited": "you", "linked": "you", "added": "you", "edited.shoal-7": "taken", "gone": "old"}
+    assert (read(project / "out"), (project / "out/sent").stat().st_mode & 0o777) == (from_job | own, 0o600)
+    assert fetch.clash.startswith("the job changed out/added, out/deleted, out/edited, but had not received")
+    assert (fetch.failure, copy.folder.exists()) == ("", False)
+
+
+def test_a_deleted_file_is_moved_away_unless_an_earlier_attempt_made_it(project):
+    write(project, {"out/yours": "you"})
+    spec, task = snapshot(project, fetch="out")[0], JobId(job=1, task=0)
+    run(Copy(spec, task).send(), "echo more >>out/yours; echo job | tee out/own out/edited").fetch()
+    write(project, {"out/edited": "edit"})
+    fetch = run(Copy(spec, task).send(), "rm out/*").fetch()
+    kept = {".gitignore": "*\n", "7/out/yours": "youmore\n", "7/out/edited": "edit"}
+    assert (read(project / "out"), read(project / ".shoal-removed")) == ({}, kept)
+    assert fetch.warnings == ["the job deleted out/edited, out/yours; moved to .shoal-removed/7"]
+
+    write(project, {"out/yours": "again"})
+    spec, warnings = snapshot(project, fetch="out")
+    copy = Copy(spec).send()
+    assert (warnings, read(copy.folder)) == ([], {"out/yours": "again"})
+    run(copy, "rm out/yours").fetch()
+    assert read(project / ".shoal-removed") == kept | {"7-2/out/yours": "again"}
+
+
+@pytest.mark.parametrize(
+    ("script", "edit", "conditions", "words"),
+    [
+        (":", {}, {"has_seen_end": False}, "because nobody saw the command end"),
+        (":", {}, {"may_replace": False}, ""),
+        ("rm -r out", {}, {}, "because out is missing too"),
+        ("echo job >out/b", {"out/b": "you"}, {}, "because not all results are in place"),
+        (
+            "rm out/b",
+            {"out/b": "you"},
+            {},
+            "the job changed out/b, but had not received what is here; nothing is deleted",
+        ),
+    ],
+)
+def test_nothing_is_deleted_in_doubt(project, script, edit, conditions, words):
+    write(project, before := {"out/a": "old", "out/b": "old"})
+    copy = run(sent(project, fetch="out"), f"rm out/a; {script}")
+    write(project, edit)
+    fetch = copy.fetch(**conditions)
+    assert (before | edit).items() <= read(project).items()
+    assert words in "; ".join((fetch.clash, *fetch.warnings))
+
+
+def test_a_fetch_after_an_interrupted_clearing_deletes_nothing(project, monkeypatch):
+    write(project, before := {"out/a": "old", "out/b": "old"})
+    copy = sent(project, fetch="out")
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(os, "rmdir", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
+        job_folder.JobFolder(copy.key).clear((), (), ())
+    assert (bool(copy.fetch().failure), read(project), copy.folder.exists()) == (True, before, False)
+
+
+def test_a_folder_with_files_that_the_job_did_not_receive_stays(project):
+    write(project, before := {"out/gone/.env": "key", "out/swapped/.env": "key", "out/swapped/a": "old"})
+    fetch = run(sent(project, fetch="out"), "rmdir out/gone").fetch()
+    assert fetch.warnings == ["the job deleted out/gone, but had not received all that is in it"]
+    fetch = run(sent(project, fetch="out"), "rm -r out/swapped; printf job >out/swapped").fetch()
+    assert (read(project), bool(fetch.clash)) == (before | {"out/swapped.shoal-7": "job"}, True)
+
+
+def test_a_job_of_the_last_release_fetches_only_files_and_deletes_nothing(project):
+    write(project, before := {"out/a": "old", "out/b": "old"})
+    spec = snapshot(project, fetch="out")[0]
+    copy = Copy(spec.replace(files=spec.files.replace(mirrors_changes=False))).send()
+    run(copy, "cd out; rm a b; mkdir b empty; printf job >b/c; ln -s b link").fetch()
+    assert read(project) == before | {"out/b.shoal-7/c": "job"}
+    assert sorted(path.name for path in (project / "out").iterdir()) == ["a", "b", "b.shoal-7"]
+
+
+def test_folders_that_swap_names_are_noticed_although_their_files_have_equal_times(project):
+    write(project, {"out/a/x": "1", "out/b/x": "2"})
+    for name in "ab":
+        os.utime(project / f"out/{name}/x", (5, 5))
+    run(sent(project, fetch="out"), "cd out; mv a c; mv b a; mv c b").fetch()
+    assert read(project) == {"out/a/x": "2", "out/b/x": "1"}
+
+
+def test_links_come_back_relative_unless_they_lead_out(project):
+    write(project, {"out/x": ""})
+    (project / "out/outer").symlink_to("/usr")
+    copy = sent(project, fetch="out")
+    (project / "out/last").symlink_to("yours")
+    fetch = run(copy, "cd out; ln -s x last; ln -s $PWD/x best; ln -s outer/bin chain; ln -s ../.. up").fetch()
+    links = {path.name: str(path.readlink()) for path in (project / "out").iterdir() if path.is_symlink()}
+    assert (links, fetch.clash) == ({"last": "x", "best": "x", "outer": "/usr"}, "")
+    assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: out/chain, out/up"]
+
+
+def test_a_linked_path_is_resolved_at_submission_and_no_other_link_is_written_through(project):
+    write(project.parent, {"big/old": "1", "other/yours": "2", "project/src/a": "3"})
+    (project / "out").symlink_to("../big")
+    (project.parent / "big/side").symlink_to("../other")
+    copy = sent(project, fetch="out")
+    (project / "out").unlink()
+    (project / "out").symlink_to("../other")
+    (project.parent / "big/late").symlink_to("../other")
+    fetch = run(copy, "cd out; cp old new; ln -s ../src/a code; mkdir late; printf job >late/yours").fetch()
+    assert read(project.parent / "big") == {"old": "1", "new": "1", "late.shoal-7/yours": "job"}
+    assert (read(project.parent / "other"), (project.parent / "big/code").read_text()) == ({"yours": "2"}, "3")
+    assert "out/late.shoal-7" in fetch.clash
+
+
+def test_a_fetched_link_within_the_project_stays_a_link(project):
+    write(project, {"runs/5/log": "1", "a.py": ""})
+    (project / "latest").symlink_to("runs/5")
+    fetch = run(sent(project, "a.py", "latest"), "printf 2 >>latest/log; cp runs/5/log latest/seen").fetch()
+    assert (read(project / "runs/5"), fetch.missing) == ({"log": "12", "seen": "12"}, [])
+
+
+def test_a_deleted_file_on_another_disk_stays_on_that_disk(project, monkeypatch):
+    def rename(source, target, real=os.rename):
+        if os.fsencode(target).startswith(bytes(project)):
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        real(source, target)
+
+    write(project.parent, {"big/a": "old"})
+    (project / "out").symlink_to("../big")
+    monkeypatch.setattr(os, "rename", rename)
+    fetch = run(sent(project, fetch="out"), "rm out/a").fetch()
+    assert read(project.parent / "big")[".shoal-removed/7/out/a"] == "old"
+    assert fetch.warnings == [f"the job deleted out/a; moved to {project.parent}/big/.shoal-removed/7"]
+
+
+def test_of_a_venv_only_its_own_entries_are_dropped(project):
+    write(project, {"out/sub/lib/yours": "old"})
+    copy = sent(project, fetch=".")
+    venv = [f"{folder}/{name}" for folder in (".venv", "run", "out/sub") for name in ("pyvenv.cfg", "bin/python")]
+    write(copy.folder, dict.fromkeys((*venv, "run/model", "out/__pycache__/a.pyc"), "job"))
+    assert (copy.fetch().warnings, read(project)) == ([], {"out/sub/lib/yours": "old", "run/model": "job"})
+    assert ((project / ".venv").exists(), copy.folder.exists()) == (False, False)
+    write(project, dict.fromkeys((*venv, "out/sub/model"), "you"))
+    assert read(sent(project, "out").folder).keys() == {"out/sub/model"}
+
+
+def test_a_deleted_project_is_not_made_again(project):
+    copy = run(sent(project, fetch="out"), "mkdir out; touch out/a")
+    shutil.rmtree(project)
+    assert (bool(copy.fetch().failure), project.exists(), read(copy.folder)) == (True, False, {"out/a": ""})
+
+
+def test_a_repository_that_the_job_has_made_is_not_merged_into_the_users(project):
+    write(project, {"a": ""})
+    copy = sent(project, "a checkpoint", ". checkpoint .env")
+    write(copy.folder, dict.fromkeys((".git/refs/heads/main", "sub/.ssh/config", ".env", "result"), "job"))
+    copy.fetch()
+    assert read(project).keys() == {"a", ".env", "result"}
+    assert read(copy.folder).keys() == {".git/refs/heads/main", "sub/.ssh/config"}
+
+
+def test_a_superseded_attempt_takes_no_name(project):
+    write(project, {"out/a": "old"})
+    copy = sent(project, fetch="out")
+    write(copy.folder, {"out/a": "late", "out/b": "late", "out/c/d": "late"})
+    copy.fetch(may_replace=False)
+    assert read(project / "out") == {"a": "old", "a.shoal-7": "late", "b.shoal-7": "late", "c.shoal-7/d": "late"}
+
+
+def test_other_output_stays_on_the_node_and_is_named(project):
+    write(project, {"a.py": "", "changed": "1"})
+    copy = sent(project, fetch="deep/er/result absent")
+    made = ("deep/er/result", "model.bin", "changed", ".venv/pyvenv.cfg", ".venv/lib/x", "__pycache__/a.pyc")
+    write(copy.folder, dict.fromkeys(made, "2"))
+    fetch = copy.fetch()
+    assert read(copy.folder) == {"model.bin": "2", "changed": "2"}
+    assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: changed, model.bin"]
+    assert failures_of([fetch], expects_all_paths=True) == ["the job did not write absent, or made it a link elsewhere"]
+    assert failures_of([fetch, Fetch("gamma", "?", has_seen_end=True)], expects_all_paths=True) == []
+
+
+@pytest.mark.parametrize("name", ["../evil", "/evil", "out/../../evil", "other", "out/a\0", ".", "out/.git/HEAD"])
+@pytest.mark.parametrize("kind", ["files", "links", "folders", "removed"])
+def test_nothing_changes_outside_the_fetched_paths_whatever_the_node_sends(project, monkeypatch, kind, name):
+    def list_results(self, wanted, real=job_folder.JobFolder.list_results, **more):
+        listing, entries = real(self, wanted, **more)
+        rows = {"files": listing.files[0][1:], "links": [b"first"], "folders": [0o777]}
+        listed = [(os.fsencode(name), *rows[kind])] if kind in rows else [os.fsencode(name)]
+        return listing.replace(**{"files": [], kind: listed}), entries
+
+    write(project, {"out/first": ""})
+    copy = sent(project, fetch="out")
+    write(copy.folder, {"out/result": "evil"})
+    monkeypatch.setattr(job_folder.JobFolder, "list_results", list_results)
+    monkeypatch.setattr(node_side, "read_blocks", lambda *_: iter([b"evil"] if kind == "files" else []))
+    assert "cannot fetch" in copy.fetch().failure
+    assert read(project.parent) == {"project/out/first": ""}
+
+
+def test_a_failed_write_keeps_that_result_on_the_node_and_saves_the_others(project, monkeypatch):
+    def write_all(descriptor, part, real=blocks.write_all):
+        if part[:1] == b"b":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        real(descriptor, part)
+
+    copy = sent(project, fetch="out/")
+    write(copy.folder, {"out/a": "a", "out/b": "b" * 3_000_000, "out/c": "c"})
+    monkeypatch.setattr(blocks, "write_all", write_all)
+    assert copy.fetch().failure == f"cannot fetch out/b: No space left on device; look in beta:{copy.folder}"
+    assert (read(project).keys(), read(copy.folder).keys()) == ({"out/a", "out/c"}, {"out/b"})
+
+
+def test_a_sent_file_that_a_power_cut_has_emptied_is_no_result(project):
+    write(project, {"out/model": "good"})
+    copy = sent(project, fetch="out")
+    status = (copy.folder / "out/model").stat()
+    os.truncate(copy.folder / "out/model", 0)
+    os.utime(copy.folder / "out/model", ns=(status.st_mtime_ns, status.st_mtime_ns))
+    os.utime(f"{copy.folder}.sent")
+    assert (copy.fetch().clash, read(project)) == ("", {"out/model": "good"})
+
+
+@pytest.mark.parametrize(("wanted", "is_failure"), [("result", False), (".", True), ("result db/table", True)])
+def test_a_closed_folder_stays_on_the_node_and_the_other_results_come_back(project, monkeypatch, wanted, is_failure):
+    write(project, {"a.py": ""})
+    copy = sent(project, fetch=wanted)
+    write(copy.folder, {"result": "1", "db/table": "2"})
+    (copy.folder / "db").chmod(0)
+    with monkeypatch.context() as patch:  # root may read any folder
+        patch.setattr(os, "access", lambda path, _: bool(os.lstat(path).st_mode & 0o400))
+        fetch = copy.fetch()
+    (copy.folder / "db").chmod(0o700)
+    assert (read(project), read(copy.folder)) == ({"a.py": "", "result": "1"}, {"db/table": "2"})
+    assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: db"]
+    assert fetch.failure == is_failure * f"cannot fetch all results: db is not readable; look in beta:{copy.folder}"
