@@ -41,6 +41,7 @@ SECTIONS = {
         "cancel": ("jobs.control", "cancel jobs, claims or waiting requests", "shoal cancel 17"),
         "extend": ("jobs.extend", "extend the time limit of a job or a claim", "shoal extend 17 2h"),
         "retry": ("jobs.control", "rerun the tasks of a job that did not succeed", "shoal retry 17"),
+        "files": ("jobs.files", "show the space that sent files and jobs' copies take here", "shoal files --clean"),
     },
     "See the cluster": {
         "models": ("models", "list the models of ollama, llama-server and vLLM, and their URLs", "shoal models qwen"),

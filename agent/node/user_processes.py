@@ -2,6 +2,9 @@
 
 Each reports every few seconds, a queue only while tasks wait in it. A proxy that falls silent is forgotten. A silent
 queue is listed as stopped, even after a reboot, because only its user can read its store and would notice otherwise.
+
+The results of a job with `--fetch` are reported in the same way, from the end of its command until they have left the
+node. If they make no progress, they are listed as stopped.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from .clock import Clock
 from .state.directory import StateDirectory, load_and_decode_state
 from .state.threads import write_in_thread
 
-QUEUE, PROXY = "queue", "proxy"
+QUEUE, PROXY, RESULTS = "queue", "proxy", "results"
 # A process that has not reported for this long has stopped. That is five reports in a row.
 SILENT_SECONDS = 15.0
 # A stopped queue is forgotten after this long, because its user may have left for good.
@@ -28,7 +31,7 @@ _SAVE_SECONDS = 60.0
 
 
 class UserProcess(NamedTuple):
-    """The latest report of a process. `key` is a queue's directory, and tells the proxies of one user apart."""
+    """The latest report of a process. `key` is a queue's directory, the name of a job's folder, or a proxy's id."""
 
     kind: str
     uid: int
@@ -52,12 +55,12 @@ class UserProcesses:
         self._reports = {(queue.uid, queue.key): queue for queue in stored}
 
     def current(self) -> list[UserProcess]:
-        """Returns the proxies that run, and the queues with waiting tasks."""
+        """Returns the proxies that run, the queues with waiting tasks, and the results that wait."""
         now = self._clock.unix()
         return [
             process
             for process in self._reports.values()
-            if now < process.reported_at + (FORGET_SECONDS if process.kind == QUEUE else SILENT_SECONDS)
+            if now < process.reported_at + (SILENT_SECONDS if process.kind == PROXY else FORGET_SECONDS)
         ]
 
     def has_stopped(self, process: UserProcess) -> bool:
@@ -69,8 +72,10 @@ class UserProcesses:
         reports = {(process.uid, process.key): process for process in self.current()}
         was_known = reports.pop((report.uid, report.key), None) is not None
         if not is_over:
-            if sum(uid == report.uid for uid, _ in reports) >= MAX_PER_USER:
-                raise Refused(f"this node already lists {MAX_PER_USER} queues and proxies of yours")
+            alike = (each for each in reports.values() if (each.kind == RESULTS) == (report.kind == RESULTS))
+            if sum(each.uid == report.uid for each in alike) >= MAX_PER_USER:
+                what = "results" if report.kind == RESULTS else "queues and proxies"
+                raise Refused(f"this node already lists {MAX_PER_USER} {what} of yours")
             reports[report.uid, report.key] = report
         self._reports = reports
 

@@ -56,14 +56,19 @@ def _has_shebang(path: bytes) -> bool:
         return False
 
 
+def _is_program_of_venv(path: bytes) -> bool:
+    prefix, folder = os.path.split(os.path.dirname(os.path.normpath(path)))
+    return folder == b"bin" and any(os.path.exists(prefix + mark) for mark in (b"/pyvenv.cfg", b"/conda-meta"))
+
+
 def with_started_script(terms: JobTerms, words: Sequence[bytes], directory: bytes) -> JobTerms:
     """Returns the run options with the present checksum of the script that the command runs, if it is to be checked.
 
     A worker is not checked, because its replacement must start after any edit. Nor is a folder on a network file
-    system, which may show an edit late.
+    system, which may show an edit late, or a program of a virtual environment, which each node installs for itself.
     """
     script = b"" if terms.publish else find_started_script(words, directory)
-    if not script or is_on_network_file_system(directory):
+    if not script or _is_program_of_venv(os.path.join(directory, script)) or is_on_network_file_system(directory):
         return terms
     return with_present_script(terms.replace(started_script=script), directory)
 
@@ -71,7 +76,7 @@ def with_started_script(terms: JobTerms, words: Sequence[bytes], directory: byte
 def with_present_script(terms: JobTerms, directory: bytes) -> JobTerms:
     """Returns the run options so that they also accept the content that the job's script has now."""
     checksum = terms.started_script and script_checksum(os.path.join(directory, terms.started_script))
-    if not isinstance(checksum, int):
+    if not isinstance(checksum, int) or checksum in (terms.started_script_sums or ()):
         return terms
     return terms.replace(started_script_sums=[*(terms.started_script_sums or ()), checksum])
 

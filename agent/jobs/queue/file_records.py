@@ -47,7 +47,7 @@ class Predecessor(NamedTuple):
     files: FileSet
 
 
-class _Changes:
+class _ChangedNames:
     """Collects the names that tasks have changed in the folder of a job with these `files`."""
 
     def __init__(self, files: FileSet) -> None:
@@ -124,8 +124,8 @@ class FileRecords:
         names = state_dirs.list_directory(f"{self._directory}/{target.job}")
         return [name for name in names if name.endswith(_FETCHED_SUFFIX)]
 
-    def _changes_of(self, files: FileSet, earlier: Sequence[Predecessor]) -> _Changes:
-        changes = _Changes(files)
+    def _changes_of(self, files: FileSet, earlier: Sequence[Predecessor]) -> _ChangedNames:
+        changes = _ChangedNames(files)
         for target, theirs in earlier:
             for record in self._records_of(target):
                 changes.add(self._read(target.job, record).get("saved", {}), theirs)

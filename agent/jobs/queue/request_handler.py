@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import UnknownCall, Unreachable
 from ..detached.runner_messages import LogPart, ReadLog
+from ..keeper.started_script import with_present_script
 from ..model.plain import JobMessage
 from .attempt import TaskAttempt
 from .batch import WAITING, BatchJob, JobId
@@ -24,6 +25,7 @@ from .client_messages import (
     ListTasks,
     ListTasksOfAttempt,
     OpenLinks,
+    ResendJob,
     RetryJob,
     ReviveJob,
     SetTimeLimit,
@@ -181,8 +183,16 @@ class QueueRequestHandler:
             if is_target and self._store.is_current_attempt(attempt):
                 task_id = JobId(job=attempt.job, task=attempt.task if job["is_array"] else None)
                 claim_ids[str(task_id)] = attempt.claim_id
-        spec = self._store.load_job_definition(target.job).spec.replace(variables={})
-        return {"spec": spec.to_map(), "waiting": self._store.task_counts(target)[WAITING], "claims": claim_ids}
+        batch = self._store.load_job_definition(target.job)
+        return {
+            "spec": batch.spec.replace(variables={}).to_map(),
+            "waiting": self._store.task_counts(target)[WAITING],
+            "claims": claim_ids,
+            "script": batch.script,
+            "script_at": batch.script_at,
+            "job": target.job,
+            "queue_id": self._store.queue_id,
+        }
 
     def _cancel_jobs(self, request: CancelJobs) -> dict[str, Any]:
         """Cancels the requested jobs, and returns the number of cancelled tasks for each id."""
@@ -199,14 +209,26 @@ class QueueRequestHandler:
 
     def _retry_job(self, request: RetryJob) -> dict[str, Any]:
         target = request.target
+        if isinstance(request, ResendJob):
+            self._store.job_row(target)  # raises NoMatch for an unknown id
+            batch = self._store.load_job_definition(target.job)
+            batch = batch.replace(spec=batch.spec.replace(files=request.files), script=request.script)
+            self._store.replace_job_definition(target.job, batch)
         counts = self._store.revive_job(target) if isinstance(request, ReviveJob) else self._store.retry_tasks(target)
         for job in counts:
             self._dispatcher.clear_node_faults(self._store.job_row(JobId(job=job))["kind"], job)
+            self._accept_present_script(job)
         return {
             "tasks": counts[target.job],
             "dependents": {str(job): count for job, count in counts.items() if job != target.job},
             "request": self._store.load_job_definition(target.job).spec.request,
         }
+
+    def _accept_present_script(self, job: int) -> None:
+        """Lets nodes run a job's script as it is now, even if the user edits it again before a task starts."""
+        batch = self._store.load_job_definition_or_blank(job)
+        if (terms := with_present_script(batch.spec.terms, batch.spec.directory)) != batch.spec.terms:
+            self._store.replace_job_definition(job, batch.replace(spec=batch.spec.replace(terms=terms)))
 
     def _open_ssh_connections_and_report(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
         """Starts ssh logins at the requested nodes, and reports the outcome.

@@ -40,16 +40,16 @@ class RetryResult(NamedTuple):
     warnings: list[str]
 
 
-def retry_job(queues: QueueFinder, target: JobId) -> RetryResult:
-    """Requeues the unsuccessful tasks of `target`, and the jobs that were cancelled because of them.
+def retry_job(queues: QueueFinder, request: RetryJob) -> RetryResult:
+    """Requeues the unsuccessful tasks of a job, and the jobs that were cancelled because of them.
 
     Raises Refused if the job needs another one that has failed.
     """
-    queue = queues.queue_of_job(target)
+    queue = queues.queue_of_job(target := request.target)
     warnings: list[str] = []
     with _open_stores(queues, warnings) as stores:
         retried = _check_job_in_shared_home(stores, queue, target)
-    answer = queue.call(RetryJob(target=target))
+    answer = queue.call(request)
     counts = _dependents_in(answer)
     dependents = {str(target.replace(job=job, task=None)): count for job, count in counts.items()}
     if retried is not None and answer["tasks"]:

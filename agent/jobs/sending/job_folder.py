@@ -6,7 +6,7 @@ A file beside the folder tells its stage to any later process:
     KEY.sent       the folder was filled; the file has the `mtimes` of files and links, and the inodes of `folders`
     KEY.clearing   the same file, once files may be missing that the job has not deleted
 
-Each has the `socket` of the node's agent.
+For a job with `--fetch`, each has the `socket` of the node's agent.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class JobFolder:
         """Creates the empty folder. Returns the job's launch and variables for running in it."""
         state_dirs.make_private_directory(os.fsdecode(self.path))
         with open(self._filling, "xb") as file:
-            file.write(pack_fields({"socket": launch.socket}))
+            file.write(pack_fields({"socket": launch.socket if files.fetch else ""}))
         arguments, variables = relocate(files, self.path, launch.arguments, variables)
         launch = launch.replace(directory=self.path, arguments=arguments)
         return launch.replace(awaits_files=True, has_results=bool(files.fetch)), variables
@@ -78,7 +78,7 @@ class JobFolder:
         return os.path.exists(self._filling)
 
     def read_agent_socket(self) -> str:
-        """Returns the socket of the agent under whose claim the job runs, or "" if that is not known."""
+        """Returns the socket of the agent under whose claim the job runs, or "" if it fetches nothing."""
         for record in self._filling, self._sent:
             with contextlib.suppress(OSError, BadFrame), open(record, "rb") as file:
                 return decode(file.read()).get("socket", "")

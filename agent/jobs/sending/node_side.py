@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ...errors import ShoalError, TryAgain
 from ...protocol.frames import decode, pack_fields
+from ..keeper.pending_results import PendingResults
 from ..model.plain import JobMessage
 from ..model.transfer_messages import (
     BlocksWanted,
@@ -90,6 +91,7 @@ class FileServer:
                 self._saved[request.key] = _send_results(channel, folder, request)
             case ClearFolder():
                 saved = self._saved.pop(request.key, _Saved())
+                PendingResults(folder.read_agent_socket(), folder.path).report(is_over=True)
                 with contextlib.suppress(OSError):  # The folder itself stays if it has output.
                     folder.clear(saved.files, saved.links, saved.wanted)
 
@@ -127,10 +129,21 @@ def _fill(channel: Channel, folder: JobFolder, request: FillFolder, turn: thread
 
 
 def _send_results(channel: Channel, folder: JobFolder, request: FetchResults) -> _Saved:
-    listing, entries = folder.list_results(request.paths, lists_all_kinds=request.wants_all_kinds)
+    pending = PendingResults(folder.read_agent_socket(), folder.path)
+
+    def reporting_progress(blocks: Iterable[bytes]) -> Iterator[bytes]:
+        for block in blocks:
+            pending.report()
+            yield block
+
+    try:
+        listing, entries = folder.list_results(request.paths, lists_all_kinds=request.wants_all_kinds)
+    except OSError:  # The folder may be gone, and is then never cleared.
+        pending.report(is_over=True)
+        raise
     channel.send_blocks(split_into_blocks(pack_fields(listing.to_map())))
     try:
-        channel.send_blocks(read_blocks(folder.path, entries))
+        channel.send_blocks(reporting_progress(read_blocks(folder.path, entries)))
     except OSError as error:
         raise TryAgain(f"{os.fsdecode(error.filename)}: {error.strerror}") from None
     saved = channel.receive(ResultsSaved)

@@ -103,7 +103,7 @@ class _Group:
         shared: list[bytes] = []
         for name in (entry.name for entry in listed):
             for _ in range(1 + _REREADS):
-                reading = _Reading(name, home.path(name))
+                reading = _FileReading(name, home.path(name))
                 if len(listed) == 1:
                     self._first_good_block = self._block_count
                     yield from self._counted(reading.parts())
@@ -129,7 +129,7 @@ class _Group:
         self.digests = [*itertools.islice(digests, self._block_count)][self._first_good_block :]
 
 
-class _Reading:
+class _FileReading:
     """One try to read a file up to its size at opening. `entry` stays None if the file has vanished."""
 
     def __init__(self, name: bytes, path: bytes) -> None:

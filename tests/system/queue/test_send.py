@@ -61,6 +61,13 @@ def test_a_node_with_another_script_is_skipped_but_a_waiting_job_may_be_edited(p
     project.run("echo 'echo old' >job.sh; touch go")
     assert project.wait(job)[0]["state"] == "done"
 
+    # A retry accepts the script as it is then, whatever becomes of it afterwards.
+    site.beta.run(f"echo 'echo mended' >{project.inside}/job.sh")
+    site.beta.run("shoal cordon", "root")
+    project.run(f"echo 'echo mended' >job.sh; shoal retry {task['id']}; echo 'echo later' >job.sh")
+    site.beta.run("shoal uncordon", "root")
+    assert project.wait(task["id"])[0]["state"] == "done"
+
 
 @pytest.mark.parametrize("node", ["alpha", "beta"])
 def test_exec_runs_in_a_private_copy_and_fetches_after_a_failure(project, node):
@@ -196,6 +203,27 @@ def test_a_log_in_a_directory_that_the_node_lacks_falls_back_to_the_default(proj
     site.beta.run(f"rm {project.inside}")
 
 
+def test_retry_names_changed_files_and_resend_sends_them_with_the_batch_script(project):
+    project.run(r"printf '#!/bin/sh\n#SBATCH -t 5\necho old >>out; exit 1\n' >job; echo 1 >in")
+    project.wait(job := project.submit("--on beta --send . --fetch out job"))
+    project.run("sed -i 's/echo old >>out; exit 1/cat in >>out/' job; echo 2 >in")
+    assert "without your changes to job, in;" in project.run(f"shoal retry {job}").stderr
+    project.wait(job)
+    project.run(f"shoal retry --resend {job}")
+    assert (project.wait(job)[0]["state"], project.read()["out"]) == ("done", "old\nold\n2\n")
+
+
+def test_files_lists_kept_output_and_cleans_only_the_store(project, site):
+    project.run("head -c 3000000 /dev/urandom >in; shoal exec --on beta --send in -- cp in unfetched")
+    listed = json.loads(site.beta.run("shoal files --clean -o json").stdout)
+    (output,) = project.work.glob("*/unfetched")
+    assert [(row["kind"], row["bytes"] >= 3_000_000) for row in listed["files"]] == [
+        ("store", False),
+        ("kept output", True),
+    ]
+    assert (listed["files"][1]["path"], listed["freed_bytes"] >= 3_000_000) == (str(output.parent), True)
+
+
 def test_a_program_for_another_processor_is_noticed_after_it_has_arrived(project):
     project.run(r"cp /bin/true program; printf '\002\000' | dd of=program bs=1 seek=18 conv=notrunc")
     done = project.run("shoal exec --on beta,gamma --send . -- ./program", check=False)
@@ -235,9 +263,12 @@ def test_results_wait_on_the_node_while_the_submitter_is_down(project, site):
     site.alpha.switch_off()
     (site.home() / "go").touch()
     site.wait_until(lambda: not site.beta.call("claims")["claims"], "the release of the claim")
+    assert "job have not left beta: ~/.local/state/shoal/work/" in site.beta.run("shoal drain", "root").stderr
+    site.beta.run("shoal uncordon", "root")
     site.alpha.boot()
     site.await_cluster()
     assert (project.wait(job)[0]["state"], project.read()) == ("done", {"result": "late\n"})
+    site.wait_until(lambda: not site.beta.call("user_processes")["results"], "the end of the report")
 
 
 def test_the_output_of_an_exec_that_loses_its_connection_stays_on_the_node(project, site):
