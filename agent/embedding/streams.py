@@ -30,14 +30,6 @@ from ..log import Log
 log: Log = Log("shoal.agent")
 
 
-def is_in_trio() -> bool:
-    try:
-        trio.lowlevel.current_task()
-    except RuntimeError:
-        return False
-    return True
-
-
 class CancellableSystemTask:
     """A cancellable trio task that runs outside the program's nurseries.
 

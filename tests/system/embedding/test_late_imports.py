@@ -1,10 +1,13 @@
 """Imports at first use, while another thread forks or no descriptor is free."""
 
+import contextlib
 import resource
 import subprocess
 import sys
 
+import psutil
 import pytest
+from shoal.agent import AgentProcess, Config
 from shoal.agent.errors import TryAgain
 
 
@@ -71,14 +74,22 @@ def test_embedded_agent_answers_queries_when_no_file_descriptor_is_free():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-def test_agent_out_of_file_descriptors_raises_try_again_and_recovers_later(agents):
-    agent = agents("one").start().ready()
+@pytest.mark.parametrize("way", ["shoal run", "AgentProcess"])
+def test_agent_out_of_file_descriptors_raises_try_again_and_recovers_later(agents, way):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with agent.client() as client:
+    with contextlib.ExitStack() as stack:
+        if way == "shoal run":
+            agent = agents("one").start().ready()
+            client, pid = stack.enter_context(agent.client()), agent.process.pid
+        else:
+            others = set(psutil.Process().children())
+            settings = {"api": "none", "gossip": {"bind": "127.0.0.1:0"}, "detect": {"enabled": False}}
+            client = stack.enter_context(AgentProcess(Config.of(settings)))
+            (pid,) = (child.pid for child in set(psutil.Process().children()) - others)
         client.version()
         for call in (lambda: client.members("arch"), client.find, client.drain, client.doctor):
-            resource.prlimit(agent.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
             with pytest.raises(TryAgain, match="no free file descriptor"):
                 call()
-            resource.prlimit(agent.process.pid, resource.RLIMIT_NOFILE, limits)
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
             call()
