@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from ..client.values import Worker
 from ..protocol.worker_labels import AVOIDS, ON_PROBATION, WEIGHT, get_int_label, get_text_label
@@ -16,6 +16,7 @@ from .listing import PoolListing
 
 # A node lists 48 workers and supervisors of an ordinary user.
 MAX_MEMBER_SLOTS = 32
+_LOW_64_BITS = (1 << 64) - 1
 
 
 def hash_text(text: str) -> int:
@@ -40,6 +41,8 @@ class Shares:
         weights = {instance: get_int_label(member.labels, WEIGHT) for instance, member in listing.members.items()}
         # A weight has no unit, so it means nothing beside a member that states none.
         self._weights = weights if min(weights.values(), default=0) > 0 else dict.fromkeys(weights, 1)
+        self._has_old_member = listing.has_old_member
+        self._hashes = {instance: hash_text(instance) for instance in listing.members}
         self._avoiders: defaultdict[int, set[str]] = defaultdict(set)
         for member in listing.members.values():
             for index in avoided_by(member):
@@ -74,11 +77,18 @@ class Shares:
         is_on_probation, _ = lowest = min(ranks.values())
         if is_on_probation and can_wait:
             return None
-        tied = (member for member, rank in ranks.items() if rank == lowest)
-        chosen = min(tied, key=lambda member: hash_text(f"{member}/{index}"))
+        chosen = self._break_tie(index, [member for member, rank in ranks.items() if rank == lowest])
         self.load[chosen] += 1
         self._update_rank(chosen, is_on_probation=is_on_probation)
         return chosen
+
+    def _break_tie(self, index: int, members: Sequence[str]) -> str:
+        """Chooses by rendezvous hashing, so that views that differ in one member mostly agree."""
+        if self._has_old_member:
+            return min(members, key=lambda member: hash_text(f"{member}/{index}"))
+        # Hashing each pair would take a tenth of a second at the start of a large pool.
+        odd_hash, hashes = hash_text(str(index)) | 1, self._hashes
+        return min(members, key=lambda member: hashes[member] * odd_hash & _LOW_64_BITS)
 
     def find_uneven(self, movable: Mapping[str, int]) -> tuple[list[str], list[str]]:
         """Returns the members above their share, and those below it. Both lists begin with the furthest.
