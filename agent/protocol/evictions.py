@@ -44,7 +44,7 @@ class EvictionRule(enum.StrEnum):
         return self not in (EvictionRule.DRAIN, EvictionRule.ON_DEMAND)
 
 
-class StopCause(NamedTuple):
+class Cancellation(NamedTuple):
     """Why a claim was cancelled: a phrase such as "was cancelled by ann@desk", and the claim's field `eviction`."""
 
     reason: str = ""

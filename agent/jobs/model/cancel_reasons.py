@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ...errors import TryAgain
-from ...protocol.evictions import EVICTED_FROM_NODE, LOSE, REQUEUE, StopCause
+from ...protocol.evictions import EVICTED_FROM_NODE, LOSE, REQUEUE, Cancellation
 from .keeper_messages import LOST, CopyEnded, exit_report_for_error
 
 
-def with_cancel_reason(end: CopyEnded, stop: StopCause) -> CopyEnded:
+def with_cancel_reason(end: CopyEnded, stop: Cancellation) -> CopyEnded:
     """Returns the result of a cancelled job, given why the agent has cancelled its claim.
 
     An evicted job ends as lost, as at a shutdown, whatever its exit code. Its field `eviction` tells the queue whether

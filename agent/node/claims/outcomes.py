@@ -10,7 +10,7 @@ from ....capabilities.support.phrases import short_id
 from ....placement.resources.demand import MILLI_PER_UNIT
 from ....placement.resources.usage import MAX_CLAIMS
 from ...log import Log
-from ...protocol.evictions import EvictionRule, StopCause
+from ...protocol.evictions import Cancellation, EvictionRule
 from .claim import Claim, ClaimRequest
 from .table import ClaimTable
 
@@ -28,7 +28,7 @@ class ClaimOutcomes:
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         """A (claim id, reason) pair for each claim that has recently ended."""
-        self._stop_causes: deque[tuple[str, StopCause]] = deque(maxlen=MAX_CLAIMS)
+        self._cancellations: deque[tuple[str, Cancellation]] = deque(maxlen=MAX_CLAIMS)
         """The id of each claim that was recently cancelled with a grace period, and why."""
         self.evictions: Counter[EvictionRule] = Counter[EvictionRule]()
         self.lost_gpu_seconds: defaultdict[EvictionRule, float] = defaultdict(float)
@@ -54,7 +54,7 @@ class ClaimOutcomes:
     def record_cancellation(self, claim: Claim, reason: str) -> None:
         """Records that a claim was cancelled with a grace period."""
         log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
-        self._stop_causes.append((claim.claim_id, StopCause(reason, claim.eviction)))
+        self._cancellations.append((claim.claim_id, Cancellation(reason, claim.eviction)))
 
     def record_end(self, claim: Claim, outcome: str, reason: str, now: float) -> None:
         """Records that a claim has ended. `outcome` is "released", "expired", or "lost" if its GPU has disappeared."""
@@ -68,15 +68,15 @@ class ClaimOutcomes:
         else:
             log.warning("claim.gpu_lost", **_log_fields_for_ended_claim(claim, now))
 
-    def stop_cause(self, claim_id: str) -> StopCause:
-        """Returns why a claim was cancelled with a grace period, or an empty cause if that is not remembered.
+    def cancellation_of(self, claim_id: str) -> Cancellation:
+        """Returns why a claim was cancelled with a grace period, or an empty value if that is not remembered.
 
         The claim may still be active, or may have ended already.
         """
         if (claim := self._claims.get(claim_id)) is not None and claim.is_cancelled and not claim.is_graceful:
-            return StopCause(claim.stop_reason, claim.eviction)
-        causes = (cause for stopped_id, cause in reversed(self._stop_causes) if stopped_id == claim_id)
-        return next(causes, StopCause())
+            return Cancellation(claim.stop_reason, claim.eviction)
+        causes = (cause for stopped_id, cause in reversed(self._cancellations) if stopped_id == claim_id)
+        return next(causes, Cancellation())
 
     def end_reason(self, claim_id: str) -> str:
         """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""

@@ -30,7 +30,7 @@ from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, Tas
 from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.queue.reports import JobReports
 from shoal.agent.jobs.queue.task_logs import check_attempt_has_logs
-from shoal.agent.protocol.evictions import StopCause
+from shoal.agent.protocol.evictions import Cancellation
 
 DAY = 86400
 SILENT, CUT_OFF = NodeAbsence(name="a", hears_others=True), NodeAbsence(name="a")
@@ -321,7 +321,7 @@ def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, e
 
 def evicted(eviction):
     return with_cancel_reason(
-        CopyEnded(code=143, cause="cancelled", wall_ms=5), StopCause("was evicted from a", eviction)
+        CopyEnded(code=143, cause="cancelled", wall_ms=5), Cancellation("was evicted from a", eviction)
     )
 
 
