@@ -53,6 +53,14 @@ def start_agents(stack, directory):
     )
 
 
+def start_cluster(stack, directory):
+    """Starts the sshd and the agents, and returns the environment for the commands of the node `home`."""
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
+    environment |= {"SHOAL_SSH": start_sshd(stack, directory), "XDG_STATE_HOME": f"{directory}/home"}
+    start_agents(stack, directory)
+    return environment | {"SHOAL_API_SOCKET": f"{directory}/home.sock"}
+
+
 def make_inputs(project, large_mib):
     (project / "large").mkdir(parents=True)
     with (project / "large/weights").open("wb") as file:
@@ -94,10 +102,7 @@ def main():
     rounds, large_mib = [*map(int, sys.argv[1:]), *(3, 1024)[len(sys.argv) - 1 :]]
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
-        environment |= {"SHOAL_SSH": start_sshd(stack, directory), "XDG_STATE_HOME": f"{directory}/home"}
-        environment["SHOAL_API_SOCKET"] = f"{directory}/home.sock"
-        start_agents(stack, directory)
+        environment = start_cluster(stack, directory)
         make_inputs(directory / "project", large_mib)
         for name in ("small", "large"):
             results = [one_round(name, directory, environment) for _ in range(rounds)]
