@@ -136,7 +136,7 @@ class FileRecords:
         if not (versions := sorted((path, os.stat(path).st_mtime_ns) for path in paths if os.path.exists(path))):
             return []
         pin = f"{_AFTER_PREFIX}{digest_of(repr((files.manifest, versions)).encode()).hex()[:16]}{PIN_SUFFIX}"
-        with self._locks.setdefault(job, threading.Lock()):
+        with self._locks.setdefault(job, threading.Lock()), BlockStore().in_use():
             if not self._read(job, pin):
                 layer = self._changes_of(files, earlier).store_layer(BlockStore(), [files.manifest], is_durable=True)
                 self._write(job, pin, layers=[layer] if layer else [])

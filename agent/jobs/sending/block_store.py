@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import functools
 import glob
 import os
@@ -116,13 +117,30 @@ class BlockStore:
         return digest
 
     @contextlib.contextmanager
+    def _locked(self, operation: int) -> Generator[None]:
+        state_dirs.make_private_directory(self.directory)
+        with open(f"{self.directory}/using.lock", "a+b") as lock:
+            fcntl.flock(lock, operation)
+            yield
+
+    def in_use(self) -> contextlib.AbstractContextManager[None]:
+        """Keeps `remove_unpinned` away from blocks that are not pinned yet, or are being copied. Raises OSError."""
+        return self._locked(fcntl.LOCK_SH)
+
+    def remove_unpinned(self) -> int:
+        """Does what `remove_unused` does, also to recent blocks. Raises BlockingIOError while the store is in use."""
+        with self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB):
+            return self.remove_unused(0)
+
+    @contextlib.contextmanager
     def adding(self) -> Generator[None]:
         """Prepares the store for `add`. If a disk fills up, the new blocks go again, so that it does not stay full."""
         state_dirs.make_private_directory(self.annex or self.directory)
         self._remove_unused_daily()
         self._added = []
         try:
-            yield
+            with self.in_use():
+                yield
         except OSError as error:
             for path in self._added if error.errno in (errno.ENOSPC, errno.EDQUOT) else ():
                 with contextlib.suppress(OSError):

@@ -15,7 +15,7 @@ from .blocks import FileEntry
 from .generated import BYTECODE_FOLDER, environment_entries
 from .git_rules import ignored_by_git
 from .home_folder import HomeFolder, is_folder, status_at
-from .paths import is_private, is_shoals_own, lineage, name_of, parent_of
+from .paths import follow, is_private, is_shoals_own, lineage, name_of, parent_of
 
 MAX_FILES = 50_000
 MAX_UNNAMED_BYTES = 256 << 20
@@ -158,4 +158,4 @@ class Selection:
 
     def links_out(self) -> set[bytes]:
         """Returns the links that leave the folder, and so lead to the node's own files."""
-        return set(filter(self._home.leads_out, self.links))
+        return {link for link in self.links if follow(link, (), self.links.get)[0] is None}

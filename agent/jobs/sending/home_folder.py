@@ -6,7 +6,7 @@ import os
 import stat
 from collections.abc import Mapping, Sequence
 
-from .paths import follow, lineage, name_of, parent_of, relative_target, strip_root
+from .paths import lineage, name_of, parent_of, relative_target, strip_root
 
 
 def status_at(path: bytes) -> os.stat_result | None:
@@ -48,12 +48,6 @@ class HomeFolder:
     def read_link(self, name: bytes) -> bytes | None:
         path = self.path(name)
         return os.readlink(path) if os.path.islink(path) else None
-
-    def leads_out(self, link: bytes) -> bool:
-        def read_link(name: bytes) -> bytes | None:
-            return self.read_link(name) and self.target_in_copy(name)
-
-        return follow(link, (), read_link)[0] is None
 
     def target_in_copy(self, link: bytes) -> bytes:
         """Returns a link's target: relative if it is in the folder, so that it leads to the copy, or else absolute."""

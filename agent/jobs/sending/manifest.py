@@ -56,7 +56,8 @@ class Tree:
         folders: dict[bytes, tuple[int, int] | None] = {name: (mode, time) for name, mode, time in manifest.folders}
         links = {name: target for name, target in manifest.links}  # noqa: C416 - a row is no pair for the type checker
         for parent in {*map(parent_of, (*files, *links, *folders))}.difference(folders):
-            folders = {name: self.folders.get(name) for name in lineage(parent)} | folders
+            for name in lineage(parent):
+                folders.setdefault(name, self.folders.get(name))
         links = {name: target for name, target in links.items() if name not in folders}
 
         gone = {name for name in (*manifest.removed, *files, *links) if name in self.folders} - folders.keys()

@@ -116,7 +116,7 @@ class FileChoice:
         selection, store = self.selection, BlockStore()
         folders = sorted((name, each.st_mode & 0o777, mtime_of(each)) for name, each in selection.folders.items())
         manifest = Manifest(folders=folders, links=sorted(selection.links.items()))
-        with explaining_errors():
+        with explaining_errors(), store.in_use():
             digests = store_snapshot(store, self._home, selection.files.values(), manifest, is_durable=is_durable)
             store.hold(digests)
         return self.files.replace(manifest=digests)

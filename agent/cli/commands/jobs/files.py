@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from ....errors import ShoalError
+from ....errors import ShoalError, TryAgain
 from ... import output
 from ...command import command
 from ...output import Column
@@ -27,7 +27,9 @@ def files(options: argparse.Namespace) -> None:
     freed = 0
     if options.clean:
         try:
-            freed = BlockStore().remove_unused(0)
+            freed = BlockStore().remove_unpinned()
+        except BlockingIOError:
+            raise TryAgain("files are being sent, so nothing is cleaned", hint="try again in a moment") from None
         except OSError as error:
             raise ShoalError(f"cannot clean the store: {error.filename}: {error.strerror}") from None
     rows = [each._asdict() for each in list_disk_use()]

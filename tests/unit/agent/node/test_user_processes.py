@@ -71,3 +71,14 @@ async def test_user_can_neither_fill_the_list_nor_end_the_queue_of_another(node)
     await node.report("queue", uid=1001)
     await node.report("queue", is_over=True)
     assert "queue" in node.stopped_after(0)
+
+
+async def test_results_without_progress_stay_listed_as_stopped_and_do_not_crowd_out_a_queue(node):
+    for number in range(MAX_PER_USER):
+        await node.report("results", str(number))
+    await node.report("queue")
+    await node.report("results", "0", is_over=True)
+    node.now += SILENT_SECONDS
+    await node.report("results", "1")
+    listed = node.stopped_after(0)
+    assert ("0" in listed, listed["1"], listed["2"], "queue" in listed) == (False, False, True, True)

@@ -58,6 +58,17 @@ def test_the_submitted_and_the_present_text_pass_and_so_does_a_network_folder(fo
     assert started_script.with_started_script(JobTerms(), words, bytes(folder)).started_script is None
 
 
+def test_a_program_of_a_virtual_environment_is_not_checked(folder):
+    def checked():
+        return started_script.with_started_script(JobTerms(), [b"env/bin/tool"], bytes(folder)).started_script
+
+    (folder / "env/bin").mkdir(parents=True)
+    (folder / "env/bin/tool").write_text("#!/usr/bin/python3")
+    assert checked() == b"env/bin/tool"
+    (folder / "env/pyvenv.cfg").touch()
+    assert checked() is None
+
+
 def test_the_innermost_mount_says_whether_a_folder_is_shared():
     types = {
         "/": "ext4",

@@ -400,8 +400,10 @@ def test_a_clean_up_spares_the_lock_and_the_snapshot_of_a_living_process(project
     spec, store = snapshot(project)[0], block_store.BlockStore()
     with Path(store.directory, "saving.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        store.remove_unused(0)
+        store.remove_unpinned()
         assert Path(lock.name).exists()
+    with store.adding(), pytest.raises(BlockingIOError):
+        store.remove_unpinned()
     assert read(Copy(spec).send().folder) == {"a": "text"}
 
 
