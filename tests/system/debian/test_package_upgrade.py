@@ -48,14 +48,14 @@ print(len(Client().replica().find("cpu_count>=1")))
 """
 
 
-@pytest.fixture(scope="module")
-def last_tree(tmp_path_factory):
-    """The root file system of a machine with the package of the last release, built by that release's own script."""
-    folder = tmp_path_factory.mktemp("last")
+@pytest.fixture
+def old_tree(release, tmp_path_factory):
+    """The root file system of a machine with the package of `release`, built by that release's own script."""
+    folder = tmp_path_factory.mktemp("old")
     if why := debian_container.why_not() or debian_container.make_tree(folder / "tree", *logins.PACKAGES):
         pytest.skip(why)
-    clone = releases.clone(releases.LAST, folder / "clone")
-    (clone / ".venv").symlink_to(sys.prefix)  # its script takes pip and setuptools from there
+    clone = releases.clone(release, folder / "clone")
+    (clone / ".venv").symlink_to(sys.prefix)  # the script of 0.18.0 takes pip and setuptools from there
     subprocess.run([clone / "deploy/build-deb"], env=os.environ | debian_container.QUICK_COMPRESSION, check=True)
     logins.install(folder / "tree", *(clone / "dist").glob("*.deb"))
     yield folder / "tree"
@@ -63,14 +63,14 @@ def last_tree(tmp_path_factory):
 
 
 @pytest.fixture
-def boot(last_tree, debian_package, network, tmp_path):
+def boot(old_tree, debian_package, network, tmp_path):
     """Returns a context manager that runs a machine, whose /given/dist has today's package."""
     (tmp_path / "given/dist").mkdir(parents=True)
     shutil.copy(debian_package, tmp_path / "given/dist")
 
     def booted(name):
-        logins.make_disk(last_tree, tmp_path / name)
-        return logins.booted(last_tree, tmp_path / name, network.host(name), f"--bind-ro={tmp_path}/given:/given")
+        logins.make_disk(old_tree, tmp_path / name)
+        return logins.booted(old_tree, tmp_path / name, network.host(name), f"--bind-ro={tmp_path}/given:/given")
 
     return booted
 
@@ -98,6 +98,7 @@ def pids_of_services(machine):
     return log_in(machine, f"systemctl --user show --value -p MainPID {SERVICES} shoal-queue").split()
 
 
+@pytest.mark.parametrize("release", [releases.LAST])
 def test_jobs_and_services_of_the_last_release_go_on_while_each_node_is_upgraded(boot):
     with boot("alpha") as alpha, boot("beta") as beta:
         alpha.shoal("wait", "--members", "2")
@@ -140,6 +141,7 @@ def test_jobs_and_services_of_the_last_release_go_on_while_each_node_is_upgraded
         alpha.eventually(lambda: workers(alpha) == worker, "the same worker")
 
 
+@pytest.mark.parametrize("release", [releases.LAST_FOR_OLDER_PYTHONS])
 def test_documented_command_installs_an_optional_library_again_for_the_new_python(boot, tmp_path):
     """uvloop stands for Ray: it is also compiled for one version of Python, but is small."""
     _, again = pages.left_to(__file__, "docs/upgrading.md")
