@@ -15,7 +15,7 @@ async def main():
     async with shoal.aio.Client() as agent, agent.pool("counters") as pool:
         for key in itertools.cycle({_KEYS}):
             print(key, await counters.add(pool, key), flush=True)
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.05)
 
 asyncio.run(main())
 """
