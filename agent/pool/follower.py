@@ -31,7 +31,7 @@ from .plan import MAX_SLOTS
 from .slot import THREAD_NAME
 
 # Seconds between passes while no event comes. A large listing takes milliseconds to read, so this is long.
-_IDLE_SECONDS = 30.0
+_IDLE_SECONDS = 120.0
 # Seconds until a pass or a watch that has failed is tried again.
 RETRY_SECONDS = 0.25
 # After a pass, its thread rests for this many times the CPU time that it took. The slots share the interpreter with it.

@@ -17,6 +17,7 @@ import trio
 from shoal import aio, testing
 from shoal.agent.errors import DeadlinePassed, Refused
 from shoal.agent.pool.plan import slot_of_key
+from shoal.agent.protocol.worker_health import CHECK_SECONDS, UNREADY_SECONDS
 from shoal.agent.protocol.worker_labels import FAILURE
 
 from tests.system.conftest import PATIENCE
@@ -165,6 +166,27 @@ def test_an_async_run_takes_over(nodes, join, library):
     join("a", run=old_host)[0].owner("key", PATIENCE)
     library.run(main() if library is asyncio else main)
     assert steps == ["loaded", "saved", "read"]
+
+
+@pytest.mark.long
+def test_slots_without_a_health_function_stay_until_their_event_loop_is_blocked(nodes, eventually):
+    reasons = []
+
+    async def async_host(slot):
+        await slot.ready("address")
+        await slot.lost.wait()
+        reasons.append(slot.lost_reason)
+
+    async def main():
+        async with aio.Client(nodes["a"].socket_path) as a, a.pool("pool", slots=2, run=async_host) as pool:
+            await pool.owner("key", PATIENCE)
+            await asyncio.sleep(UNREADY_SECONDS + 2 * CHECK_SECONDS)
+            assert (loads(pool), reasons) == ({"a": 2}, [])
+            # This wait blocks the loop.
+            eventually(lambda: loads(pool) == {None: 2}, "the loss of both slots")
+
+    asyncio.run(main())
+    assert reasons[0] == "it fails its health check"
 
 
 def test_members_share_by_weight_and_a_bad_slot_spares_the_others(nodes, join, eventually):
