@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 
 from ...errors import ShoalError, Unreachable
@@ -47,7 +48,7 @@ class CopyFiles:
             case TransferMessage():
                 self._channels.deliver(message)
             case CopyReady(folder=bytes(folder)):
-                self.folder = folder.decode(errors="replace")
+                self.folder = os.path.join(os.path.dirname(folder).decode(errors="replace"), self._key)
                 start_daemon_thread(lambda: self._send(message))
             case CopyEnded() if message.wall_ms is not None or (self.folder and not message.skip and message.problem):
                 fetch = self.fetch = Fetch(self._node, self.folder, has_seen_end=message.wall_ms is not None)

@@ -57,6 +57,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
         features: the features that the runner's release must support.
         agent_release: the release that the node's agent asks for.
         files: those of `--send`. The command then runs in a new folder, which the queue fills before the start.
+        folder_names: the names for that folder, best first.
     """
 
     key: str
@@ -75,6 +76,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     features: Sequence[str] = ()
     agent_release: str = ""
     files: FileSet | None = None
+    folder_names: Sequence[str] = ()
 
     def with_directory(self, directory: bytes) -> PrepareCopy:
         """Returns this request with another working directory.

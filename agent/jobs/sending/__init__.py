@@ -16,5 +16,5 @@ talk over a `channel` in the job's existing connection:
 
 The node's `job_folder` is filled after the keeper has adopted the claim, because a transfer can outlast the time for
 that. Afterwards, a `survey` finds what the job has changed, and `results` does the same at home. A fetch changes
-nothing on the node, so after a crash it is simply repeated.
+no file on the node, so after a crash it is simply repeated.
 """

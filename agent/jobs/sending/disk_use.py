@@ -13,19 +13,28 @@ from .job_folder import STAGE_SUFFIXES
 
 
 class DiskUse(NamedTuple):
-    """A folder of the `kind` "store", "copy" if its job has not ended or been fetched, or else "kept output"."""
+    """A folder of the `kind` "store", "copy" if its job has not ended or been fetched, or else "kept output".
+
+    `ran_as` is the name under which its job knew it, if that still leads there.
+    """
 
     kind: str
     bytes: int
     path: str
+    ran_as: str = ""
 
 
 def list_disk_use() -> Iterator[DiskUse]:
     yield DiskUse("store", _size_of(store := BlockStore().directory), store)
-    for name in state_dirs.list_directory(work := state_dirs.work_directory("")):
-        if os.path.isdir(path := os.path.join(work, name)):
-            is_in_use = any(os.path.exists(os.fsencode(path) + suffix) for suffix in STAGE_SUFFIXES)
-            yield DiskUse("copy" if is_in_use else "kept output", _size_of(path), path)
+    paths = [*map(state_dirs.work_directory, state_dirs.list_directory(state_dirs.work_directory("")))]
+    links = {os.path.realpath(path): path for path in paths if os.path.islink(path)}
+    for path in paths:
+        if os.path.isdir(path) and not os.path.islink(path):
+            link = links.get(os.path.realpath(path), "")
+            if any(os.path.exists(os.fsencode(each) + suffix) for each in (path, link) for suffix in STAGE_SUFFIXES):
+                yield DiskUse("copy", _size_of(path), path)
+            else:
+                yield DiskUse("kept output", _size_of(path), path, os.path.basename(link))
 
 
 def _size_of(top: str) -> int:

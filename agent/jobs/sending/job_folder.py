@@ -7,11 +7,16 @@ A file beside the folder tells its stage to any later process:
     KEY.clearing   the same file, once files may be missing that the job has not deleted
 
 For a job with `--fetch`, each has the `socket` of the node's agent.
+
+Programs store absolute paths in their results, as Lightning does in checkpoints, and expect them to hold at the next
+run. So the job runs under a `name` that later attempts get too, while KEY is a link to it. Once the job has ended, the
+two swap, and the next copy may take the name.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import stat
@@ -61,28 +66,78 @@ class JobFolder:
         if not re.fullmatch(r"\w[\w.]*", key):
             raise BadFrame(f"{key!r} cannot be the name of a folder")
         self.path: bytes = os.fsencode(state_dirs.work_directory(key))
-        self._roots = self.path, os.path.realpath(self.path)
         self._filling, self._sent, self._clearing = (self.path + suffix for suffix in STAGE_SUFFIXES)
 
-    def create(self, files: FileSet, launch: CopyLaunch, variables: Variables) -> tuple[CopyLaunch, Variables]:
-        """Creates the empty folder. Returns the job's launch and variables for running in it."""
-        state_dirs.make_private_directory(os.fsdecode(self.path))
-        with open(self._filling, "xb") as file:
-            file.write(pack_fields({"socket": launch.socket if files.fetch else ""}))
-        arguments, variables = relocate(files, self.path, launch.arguments, variables)
-        launch = launch.replace(directory=self.path, arguments=arguments)
+    def create(
+        self, files: FileSet, launch: CopyLaunch, variables: Variables, names: Sequence[str]
+    ) -> tuple[CopyLaunch, Variables]:
+        """Creates the empty folder under the first free one of `names`, or else under its key.
+
+        Returns the job's launch and variables for running in it.
+        """
+        state_dirs.make_private_directory(os.path.dirname(os.fsdecode(self.path)))
+        name = next(filter(_try_create_folder, names), "")
+        try:
+            with open(self._filling, "xb") as file:
+                file.write(pack_fields({"socket": launch.socket if files.fetch else "", "name": name}))
+            if name:
+                os.symlink(os.fsencode(name), self.path)
+            else:
+                os.mkdir(self.path, 0o700)
+        except OSError:
+            if name:
+                os.rmdir(state_dirs.work_directory(name))
+            raise
+        arguments, variables = relocate(files, self.running_path, launch.arguments, variables)
+        launch = launch.replace(directory=self.running_path, arguments=arguments)
         return launch.replace(awaits_files=True, has_results=bool(files.fetch)), variables
+
+    @functools.cached_property
+    def _origin(self) -> dict[str, str]:
+        """What `create` has recorded."""
+        for record in self._filling, self._sent, self._clearing:
+            with contextlib.suppress(OSError, BadFrame), open(record, "rb") as file:
+                fields = decode(file.read())
+                return {name: fields.get(name, "") for name in ("socket", "name")}
+        return {"socket": "", "name": ""}
+
+    @property
+    def agent_socket(self) -> str:
+        """The socket of the agent under whose claim the job runs, or "" if it fetches nothing."""
+        return self._origin["socket"]
+
+    @property
+    def running_path(self) -> bytes:
+        """The folder's path as its job knows it."""
+        return os.fsencode(state_dirs.work_directory(name)) if (name := self._origin["name"]) else self.path
+
+    def _give_up_name(self) -> None:
+        """Moves the folder of a job that has ended to its key. It may be repeated after a crash."""
+        leaving = self.path + b".leaving"  # While either link exists, the name is this copy's.
+        if os.path.islink(self.path):
+            os.rename(self.path, leaving)
+        if not os.path.islink(leaving):
+            return
+        with contextlib.suppress(FileNotFoundError, FileExistsError):  # The folder is gone, or its name is taken again.
+            if not os.path.lexists(self.path):
+                os.rename(self.running_path, self.path)
+            os.symlink(os.path.basename(self.path), self.running_path)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(leaving)
+
+    def _remove_link_from_name(self) -> None:
+        with contextlib.suppress(OSError):  # Another copy has the name.
+            if os.readlink(self.running_path) == os.path.basename(self.path):
+                os.unlink(self.running_path)
+
+    @functools.cached_property
+    def _roots(self) -> list[bytes]:
+        work, name = os.path.split(self.running_path)
+        return [self.running_path, os.path.join(os.path.realpath(work), name)]
 
     @property
     def is_filling(self) -> bool:
         return os.path.exists(self._filling)
-
-    def read_agent_socket(self) -> str:
-        """Returns the socket of the agent under whose claim the job runs, or "" if it fetches nothing."""
-        for record in self._filling, self._sent:
-            with contextlib.suppress(OSError, BadFrame), open(record, "rb") as file:
-                return decode(file.read()).get("socket", "")
-        return ""
 
     def fill(self, layers: Sequence[tuple[Manifest, Iterator[Block]]]) -> None:
         """Writes snapshots, each with its blocks. They are copies, as a hard link would let a job change the store."""
@@ -112,7 +167,7 @@ class JobFolder:
                 os.chmod(self._path(name), mode & 0o775 | 0o700)
                 os.utime(self._path(name), ns=(mtime_ns, mtime_ns))
         inodes = {name: os.lstat(self._path(name)).st_ino for name in tree.folders}
-        record = pack_fields({"mtimes": mtimes, "folders": inodes, "socket": self.read_agent_socket()})
+        record = pack_fields({"mtimes": mtimes, "folders": inodes, **self._origin})
         with open(self._filling, "r+b") as file:
             file.write(record)
         os.rename(self._filling, self._sent)
@@ -135,6 +190,7 @@ class JobFolder:
 
         Without `lists_all_kinds`, only regular files are results.
         """
+        self._give_up_name()
         survey = Survey(self.path, self._sent, wanted)
         files: list[FileEntry] = []
         links: list[tuple[bytes, bytes]] = []
@@ -176,8 +232,10 @@ class JobFolder:
 
     def clear(self, saved: Iterable[FileEntry], saved_links: Iterable[bytes], wanted: Sequence[bytes]) -> None:
         """Deletes everything but the job's output that is not saved. `wanted` are the names of `--fetch`."""
+        self._give_up_name()
         if self.is_filling:
             remove_tmpdir(self.path)
+            self._remove_link_from_name()
             os.unlink(self._filling)
             return
         with contextlib.suppress(FileNotFoundError):
@@ -198,6 +256,27 @@ class JobFolder:
                 os.rmdir(self._path(name))
         os.unlink(self._clearing)
         os.rmdir(self.path)
+        self._remove_link_from_name()
+
+
+def _try_create_folder(name: str) -> bool:
+    """Returns False if another copy runs under this name."""
+    if not re.fullmatch(r"\w*-[\w-]+", name):
+        raise BadFrame(f"{name!r} cannot be the name of a folder")
+    path = state_dirs.work_directory(name)
+    with contextlib.suppress(OSError):  # Only the link to an ended copy can be unlinked.
+        os.unlink(path)
+    try:
+        os.mkdir(path, 0o700)
+    except FileExistsError:
+        return False
+    # If the last folder of this name was deleted by hand, its copy must not mistake the new one for its own.
+    with os.scandir(os.path.dirname(path)) as entries:
+        for link in (entry for entry in entries if "-" not in entry.name and entry.is_symlink()):
+            with contextlib.suppress(FileNotFoundError):
+                if os.readlink(link) == name:
+                    os.unlink(link)
+    return True
 
 
 @contextlib.contextmanager

@@ -91,7 +91,7 @@ class FileServer:
                 self._saved[request.key] = _send_results(channel, folder, request)
             case ClearFolder():
                 saved = self._saved.pop(request.key, _Saved())
-                PendingResults(folder.read_agent_socket(), folder.path).report(is_over=True)
+                PendingResults(folder.agent_socket, folder.running_path).report(is_over=True)
                 with contextlib.suppress(OSError):  # The folder itself stays if it has output.
                     folder.clear(saved.files, saved.links, saved.wanted)
 
@@ -129,7 +129,7 @@ def _fill(channel: Channel, folder: JobFolder, request: FillFolder, turn: thread
 
 
 def _send_results(channel: Channel, folder: JobFolder, request: FetchResults) -> _Saved:
-    pending = PendingResults(folder.read_agent_socket(), folder.path)
+    pending = PendingResults(folder.agent_socket, folder.running_path)
 
     def reporting_progress(blocks: Iterable[bytes]) -> Iterator[bytes]:
         for block in blocks:

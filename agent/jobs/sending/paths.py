@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from ....capabilities.support.phrases import join_truncated
@@ -26,6 +27,7 @@ _PRIVATE_NAME = re.compile(
 REMOVED_FOLDER = b".shoal-removed"
 # The number of links after which Linux gives up on a path.
 _MAX_LINKS = 40
+_COPY_NAME_CHARACTERS = 16
 
 
 def is_shoals_own(file_name: bytes) -> bool:
@@ -35,6 +37,12 @@ def is_shoals_own(file_name: bytes) -> bool:
 
 def is_private(file_name: bytes) -> bool:
     return _PRIVATE_NAME.fullmatch(file_name) is not None or is_shoals_own(file_name)
+
+
+def copy_name_of_project(root: bytes) -> str:
+    """Returns the name under which a copy of this working directory runs. No key of a copy has a hyphen."""
+    readable = re.sub(rb"\W", b"_", os.path.basename(root))[:_COPY_NAME_CHARACTERS]
+    return f"{readable.decode()}-{zlib.crc32(root):08x}"
 
 
 def list_names(names: Collection[bytes], total: int = 0, *, limit: int = 3) -> str:

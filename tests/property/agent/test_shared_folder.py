@@ -133,13 +133,15 @@ class History:
 
     def start(self, *arguments, **named):
         while True:
-            copy = Copy(*arguments, **named)
+            copy = Copy(*arguments, **named, names=["the-job"])
             with contextlib.suppress(TryAgain):
                 return copy.send(self.draw.choice([-1, -1, self.draw.randrange(8)]))
             job_folder.JobFolder(copy.key).clear((), (), ())
 
     def fetch(self, copy, meanwhile=lambda: None, **conditions):
-        """Fetches after some tries in which the link is cut, or home is killed. Then kills the node as it clears."""
+        """Fetches after tries in which the node, the link or home dies. Then kills the node as it clears."""
+        with killed_after(self.draw.randrange(4)):
+            job_folder.JobFolder(copy.key).list_results([b"out"], lists_all_kinds=True)
         for _ in range(self.draw.randrange(4)):
             cut, steps = self.draw.choice([(self.draw.randrange(12), 9999), *[(-1, self.draw.randrange(40))] * 2])
             with killed_after(steps), contextlib.suppress(Unreachable):
@@ -176,7 +178,7 @@ def test_jobs_and_their_retries_and_successors_leave_what_they_would_in_a_shared
             task = JobId(job=next(history.numbers), task=0)
             for attempt in range(history.draw.randint(1, 3)):
                 copy = history.start(spec, task, earlier, is_retry=attempt > 0)
-                assert tree(copy.folder / "out") == tree(history.plain)
+                assert (copy.folder.name, tree(copy.folder / "out")) == ("the-job", tree(history.plain))
                 actions = history.actions(6)
                 history.run(actions, history.plain)
                 history.run(actions, copy.folder / "out")

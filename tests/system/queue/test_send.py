@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import random
+import re
 import shutil
 import sys
 import time
@@ -74,7 +75,9 @@ def test_exec_runs_in_a_private_copy_and_fetches_after_a_failure(project, node):
     project.run("echo 'cat in >result; touch other; pwd; exit 7' >job.sh; echo data >in; touch .env")
     done = project.run(f"shoal exec --on {node} --send . --fetch result -- sh $PWD/job.sh", check=False)
     assert (done.returncode, project.read()["result"], "other" in project.read()) == (7, "data\n", False)
-    assert f"kept in {node}:{done.stdout.strip()}: other" in done.stderr
+    kept = re.search(rf"kept in {node}:(.*): other", done.stderr)[1]
+    again = project.run(f"shoal exec --on {node} --send . -- sh -c 'pwd; ls {kept}'")
+    assert again.stdout == f"{done.stdout}other\n"
     assert "not sent: .env" in done.stderr
 
 
@@ -216,7 +219,7 @@ def test_retry_names_changed_files_and_resend_sends_them_with_the_batch_script(p
 def test_files_lists_kept_output_and_cleans_only_the_store(project, site):
     project.run("head -c 3000000 /dev/urandom >in; shoal exec --on beta --send in -- cp in unfetched")
     listed = json.loads(site.beta.run("shoal files --clean -o json").stdout)
-    (output,) = project.work.glob("*/unfetched")
+    (output,) = {path.resolve() for path in project.work.glob("*/unfetched")}
     assert [(row["kind"], row["bytes"] >= 3_000_000) for row in listed["files"]] == [
         ("store", False),
         ("kept output", True),
@@ -253,7 +256,7 @@ def test_a_full_disk_is_named_and_loses_nothing(project, site, full, words):
     finally:
         machine.run(f"umount -l {folder}", "root")
     assert (done.returncode != 0, words in done.stderr, left) == (True, True, ""), done.stderr
-    assert len([*project.work.glob("*/out/large")]) == (full == "results")
+    assert len({path.resolve() for path in project.work.glob("*/out/large")}) == (full == "results")
 
 
 def test_results_wait_on_the_node_while_the_submitter_is_down(project, site):
@@ -277,7 +280,8 @@ def test_the_output_of_an_exec_that_loses_its_connection_stays_on_the_node(proje
     done = project.run(
         f"{start} until [ -e ~/up ]; do sleep 0.05; done; pkill -KILL -P $! -x ssh; wait $!", check=False
     )
-    (result,) = project.work.glob("*/result")
+    result = project.work / re.search(r"stays in beta:\S*/(\w+)", done.stderr)[1] / "result"
+    site.wait_until(lambda: not [*project.work.glob("*.sent")] and result.exists(), "the end of the relay")
     assert (done.returncode, result.read_text(), f"stays in beta:{result.parent}" in done.stderr) == (
         69,
         "kept\n",

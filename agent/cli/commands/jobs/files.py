@@ -15,6 +15,7 @@ _COLUMNS: Sequence[Column] = (
     ("KIND", lambda row: row["kind"]),
     ("SIZE", lambda row: output.format_mebibytes(-(-row["bytes"] >> 20))),
     ("PATH", lambda row: row["path"]),
+    ("RAN-AS", lambda row: row["ran_as"] or "-"),
 )
 
 

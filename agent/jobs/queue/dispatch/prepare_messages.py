@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -9,8 +10,17 @@ from ....client.models.engine_jobs import CPU_RUN_MODES, collect_job_warnings, m
 from ....protocol.frames import REPLY_BYTES, encode
 from ....protocol.worker_labels import DIGEST, ON_CPU
 from ...detached.runner_messages import PrepareCopy
-from ...model.spec import JobTerms, Variables, encode_variables, replace_login_variables, without_login_variables
+from ...model.spec import (
+    JOB_NUMBER_VARIABLE,
+    JobTerms,
+    Variables,
+    encode_variables,
+    replace_login_variables,
+    without_login_variables,
+)
+from ...sending.paths import copy_name_of_project
 from ..batch import BatchJob, JobId
+from ..store import last_attempt_of
 
 if TYPE_CHECKING:
     import sqlite3
@@ -83,12 +93,31 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             features=spec.required_features,
             agent_release=claim["launch"].get("version", ""),
             files=spec.files,
+            folder_names=_names_for_copy(batch, task, rank, task_variables[JOB_NUMBER_VARIABLE].decode()),
         )
         # Test that the message can be encoded. If that failed later, in the sending thread, it would break the
         # connection that all jobs on the node share.
         encode(message.to_map(), REPLY_BYTES)
         messages.append(message)
     return messages
+
+
+def _names_for_copy(batch: BatchJob, task: sqlite3.Row, rank: int, job_number: str) -> list[str]:
+    """Returns the names under which a copy with `--send` may run, so that all attempts of a task have the same path.
+
+    Jobs that follow one another share their project's name, unless they may have to queue again by themselves. They
+    could then find it taken.
+    """
+    if batch.spec.files is None:
+        return []
+    shared = copy_name_of_project(batch.spec.files.root)
+    own = f"{shared}-{job_number}" + (f"_{task['number']}" if batch.is_array else "") + (f"-{rank}" if rank else "")
+    if (previous := last_attempt_of(task)) is not None and previous.folders:
+        shares = os.path.basename(previous.folders[rank]) == shared
+    else:
+        may_queue_again = batch.retries or batch.requeues or batch.spec.terms.is_preemptible
+        shares = not (rank or batch.is_array or may_queue_again)
+    return [shared, own] if shares else [own]
 
 
 def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:

@@ -68,11 +68,12 @@ class Copy:
 
     numbers = itertools.count(1000)
 
-    def __init__(self, spec, task=None, earlier=(), *, is_retry=False):
+    def __init__(self, spec, task=None, earlier=(), *, is_retry=False, names=()):
         self.files, self.key, self.records = spec.files, f"k{next(self.numbers)}", FileRecords("queue")
         self.task, self._earlier, self._is_retry = task or JobId(job=next(self.numbers), task=0), earlier, is_retry
         launch = CopyLaunch(arguments=spec.arguments, directory=b"", assigned={}, claim={}, handover="", socket="")
-        self.launch, self.variables = job_folder.JobFolder(self.key).create(spec.files, launch, spec.variables)
+        folder = job_folder.JobFolder(self.key)
+        self.launch, self.variables = folder.create(spec.files, launch, spec.variables, names)
         self.folder = Path(os.fsdecode(self.launch.directory))
 
     def send(self, limit=-1):

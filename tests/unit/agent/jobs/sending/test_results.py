@@ -169,6 +169,26 @@ def test_of_a_venv_only_its_own_entries_are_dropped(project):
     assert read(sent(project, "out").folder).keys() == {"out/sub/model"}
 
 
+def test_the_next_copy_gets_the_same_path_and_the_kept_output_of_the_last_stays(project):
+    spec = snapshot(project, fetch="out")[0]
+    first = run(Copy(spec, names=["a-1"]).send(), "touch out kept")
+    assert Copy(spec, names=["a-1", "a-2"]).folder.name == "a-2"
+    (warning,) = first.fetch().warnings
+    assert (read(first.folder), f"/{first.key}: kept" in warning) == ({"kept": ""}, True)
+    second = Copy(spec, names=["a-1"]).send()
+    assert (second.folder, read(second.folder)) == (first.folder, {})
+    second.fetch()
+    assert (read(first.folder.with_name(first.key)), second.folder.is_symlink()) == ({"kept": ""}, False)
+
+
+def test_a_copy_that_was_deleted_by_hand_does_not_take_the_next_one_of_its_name(project):
+    write(project, {"out": "old"})
+    spec = snapshot(project, fetch="out")[0]
+    shutil.rmtree((first := Copy(spec, names=["a-1"]).send()).folder)
+    second = run(Copy(spec, names=["a-1"]).send(), "printf half >out")
+    assert (bool(first.fetch().failure), read(project), read(second.folder)) == (True, {"out": "old"}, {"out": "half"})
+
+
 def test_a_deleted_project_is_not_made_again(project):
     copy = run(sent(project, fetch="out"), "mkdir out; touch out/a")
     shutil.rmtree(project)
