@@ -20,6 +20,7 @@ import functools
 import os
 import re
 import stat
+import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -38,6 +39,7 @@ from .survey import Survey
 
 STAGE_SUFFIXES = (b".filling", b".sent", b".clearing")
 _MAX_KEPT_NAMES = 3
+_LONGEST_TICK_MS = 20
 
 
 class ResultListing(PlainValue):
@@ -170,6 +172,7 @@ class JobFolder:
         record = pack_fields({"mtimes": mtimes, "folders": inodes, **self._origin})
         with open(self._filling, "r+b") as file:
             file.write(record)
+        _await_later_tick(self._filling)
         os.rename(self._filling, self._sent)
 
     def _path(self, name: bytes) -> bytes:
@@ -257,6 +260,18 @@ class JobFolder:
         os.unlink(self._clearing)
         os.rmdir(self.path)
         self._remove_link_from_name()
+
+
+def _await_later_tick(path: bytes) -> None:
+    """Waits briefly until the file system's clock has passed a file's modification time.
+
+    Until then, a `chmod` or a rename by the job would leave no trace in a file's times.
+    """
+    for _ in range(_LONGEST_TICK_MS):
+        os.chmod(path, 0o600)
+        if (status := os.stat(path)).st_ctime_ns > status.st_mtime_ns:
+            return
+        time.sleep(0.001)
 
 
 def _try_create_folder(name: str) -> bool:
