@@ -27,7 +27,7 @@ def test_administrator_can_cancel_a_job_by_the_id_that_the_gpus_command_shows(si
 
 
 def test_administrator_on_another_node_can_requeue_a_task_whose_sent_checkpoint_then_returns(site):
-    (site.home() / "work").mkdir()
+    site.alpha.run("mkdir work")
     (site.home() / "work/train.sh").write_text(
         "trap 'echo $SHOAL_ATTEMPT >>saved; exit' TERM; echo up; [ -e saved ] || while :; do sleep 0.1; done"
     )
