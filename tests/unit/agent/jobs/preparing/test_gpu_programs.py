@@ -51,7 +51,7 @@ def job(tmp_path):
         ("exec vllm \\\r\n  serve a/b\r\n", {"model": "qwen3:8b"}, "vLLM fills each GPU"),
         ("python app.py", {"model": "qwen3:8b", "publish": "web"}, "may share a GPU"),
         ("docker run --rm --gpus=all image", {"gpus": 1}, "SHOAL_GPU_UUIDS"),
-        ("#SBATCH -N 2\ntrue && srun -N1 -n1 -w $first ray start\n", {"copies": 2}, "srun -w cannot choose"),
+        ("#SBATCH -N 2\ntrue && srun -N1 -n1 -w $first ray start\n", {"copies": 2}, "srun --nodelist cannot choose"),
         ("#SBATCH -N 2\nexport MASTER_ADDR=$(hostname -s)\n", {"copies": 2}, "$(hostname) differs"),
         ("#SBATCH -c 1\npython -c 'os.getenv(\"SLURM_JOB_ID\", 0)'\n", {}, "add: export SLURM_JOB_ID"),
         ("#SBATCH -c 1\npython -c '\"SLURM_STEP_ID\" in os.environ'\n", {}, "SLURM_STEP_ID will not be set"),
