@@ -190,7 +190,7 @@ async def measure_warm_moves(machines, desk):
         while True:
             count = await add(pool, key)
             replies[key].append((time.monotonic(), count))
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)
 
     def drain():
         with Client(machines["a"].socket) as client:
@@ -221,6 +221,7 @@ async def measure_warm_moves(machines, desk):
         replies = {key: [] for key in keys.values()}
         writers = [tasks.create_task(write(key)) for key in replies]
         await asyncio.to_thread(until, lambda: all(replies.values()))
+        report("stall of warm slots while none moves", [await stall_during(lambda: time.sleep(10))], None, " s")
         report(f"stall at a drain of warm slots that load for {LOAD_SECONDS} s", [await stall_during(drain)], 1, " s")
         report("stall in their rolling restart", [await stall_during(restart_each)], 1, " s")
         for writer in writers:
