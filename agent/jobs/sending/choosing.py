@@ -122,6 +122,7 @@ class Selection:
     ) -> Iterator[_Found]:
         """Yields what is in a folder, except what vanishes meanwhile. With `ignored` None, git's rules do not apply."""
         unvisited: list[tuple[bytes, os.stat_result | None, set[bytes] | None]] = [(top, None, ignored)]
+        staying = {self._own_state, *self._home.places}
         while unvisited:
             folder, own_status, ignored = unvisited.pop()
             path, prefix = os.path.join(self._home.path(folder), b""), folder and folder + b"/"
@@ -141,7 +142,7 @@ class Selection:
                 name = prefix + child
                 if name in self._named:
                     continue
-                if child in environment or is_private(child) or self._stays_home(name, ignored):
+                if name in staying or child in environment or is_private(child) or (ignored and name in ignored):
                     if not is_shoals_own(child):
                         yield name, None
                 elif (status := status_at(path + child)) is None:
@@ -152,9 +153,6 @@ class Selection:
                     unvisited.append((name, status, ignored))
                 else:
                     yield name, status
-
-    def _stays_home(self, name: bytes, ignored: set[bytes] | None) -> bool:
-        return name == self._own_state or name in self._home.places or name in (ignored or ())
 
     def links_out(self) -> set[bytes]:
         """Returns the links that leave the folder, and so lead to the node's own files."""

@@ -15,10 +15,11 @@ from ..model.spec import FileSet, Variables
 _PATH_VARIABLES = (b"PATH", b"PYTHONPATH", b"SLURM_SUBMIT_DIR")
 # Matches what precedes a path in an argument such as `--config=/a` or `data=/a`.
 _KEY_OF_ARGUMENT = re.compile(rb"\A[\w.+-]+=")
-# The names that are sent or fetched only if the user names them: git's own folder, and the usual places of secrets.
+# The names that are sent or fetched only if the user names them: git's and shoal's own, and the usual secrets.
 _PRIVATE_NAME = re.compile(
     rb"""
     \.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)
+    | \.shoal-(removed|.*\.part)
     | .*\.env
     | id_(rsa|dsa|ecdsa|ed25519) (?!.*\.pub\Z) ([-_.\d].*)?  # with any suffix, such as _sk or _github
     """,
@@ -36,7 +37,7 @@ def is_shoals_own(file_name: bytes) -> bool:
 
 
 def is_private(file_name: bytes) -> bool:
-    return _PRIVATE_NAME.fullmatch(file_name) is not None or is_shoals_own(file_name)
+    return _PRIVATE_NAME.fullmatch(file_name) is not None
 
 
 def copy_name_of_project(root: bytes) -> str:

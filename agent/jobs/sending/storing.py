@@ -94,7 +94,7 @@ class _Group:
 
     @property
     def key(self) -> str:
-        return digest_of(pack_fields({"files": [*map(tuple, self.files)]})).hex()
+        return digest_of(pack_fields({"files": self.files})).hex()
 
     def read(self, home: HomeFolder) -> Iterator[bytes]:
         """Yields the group's blocks, perhaps after those of a read that a change has spoiled. Raises OSError."""
