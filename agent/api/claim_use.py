@@ -12,15 +12,15 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from ....capabilities.gpu_check import user_names
-from ....capabilities.support.phrases import format_mb
-from ...errors import BadFrame
-from ...node.claims.claim import Claim
-from ...node.claims.gpu_use import FilledShare
-from ...protocol.frames import FrameReader
-from ...protocol.keeper_socket import keeper_address, peer_uid
-from ..agent_handle import AgentHandle
-from ..registry import Answer
+from ...capabilities.gpu_check import user_names
+from ...capabilities.support.phrases import format_mb
+from ..errors import BadFrame
+from ..node.claims.claim import Claim
+from ..node.claims.gpu_use import FilledShare
+from ..protocol.frames import FrameReader
+from ..protocol.keeper_socket import keeper_address, peer_uid
+from .agent_handle import AgentHandle
+from .registry import Answer
 
 # Seconds to wait for the keepers. With a measurement of the GPUs, this must fit into a call between nodes.
 _KEEPER_SECONDS = 1.0
