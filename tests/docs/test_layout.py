@@ -47,7 +47,7 @@ def test_only_daemon_parts_imports_the_node_cluster_and_net_packages_together():
 def test_no_test_is_marked_for_a_stage_that_does_not_search_its_folder():
     """To save time, `deploy/test` collects only some folders for these marks."""
     tests = {path.relative_to(TREE / "tests"): path.read_text() for path in modules("tests")}
-    for mark, folders in (("long", "compat docs integration property sim system"), ("gpu", "system/card")):
+    for mark, folders in (("long", "compat docs integration property sim system unit"), ("gpu", "system/card")):
         marked = (path for path, text in tests.items() if re.search(rf"\bmark\.{mark}\b", text))
         assert [path for path in marked if not any(map(path.is_relative_to, folders.split()))] == []
 
