@@ -248,7 +248,6 @@ def test_impossible_times_are_clamped():
     assert clamped == [-(2**31) * 10**9, 5, 2**63 - 1]
 
 
-@pytest.mark.long
 def test_a_deep_folder_travels_both_ways(project, monkeypatch, request):
     request.addfinalizer(lambda: subprocess.run(["rm", "-rf", project], check=True))
     monkeypatch.setattr(os, "fsync", lambda _: None)
