@@ -87,6 +87,9 @@ class Fetch:
             kept = list_names(listing.kept, listing.kept_count)
             self.warnings.append(f"not fetched, and kept in {self._node}:{self._folder}: {kept}")
 
+        for name, mode in listing.modes:
+            with self._failing_alone(name):
+                saver.save_mode(name, mode)
         for name, mode in listing.folders:
             with self._failing_alone(name):
                 saver.save_folder(name, mode)

@@ -33,8 +33,8 @@ from ..model.spec import CopyLaunch, FileSet, Variables
 from ..system import state_dirs
 from .blocks import Block, BlockStream, FileEntry
 from .choosing import MAX_FILES
-from .manifest import Manifest, Tree
-from .paths import follow, is_fetched, is_within, relative_target, relocate, strip_root
+from .manifest import Manifest, Tree, folder_mode_in_copy
+from .paths import follow, is_fetched, is_within, lineage, parent_of, relative_target, relocate, strip_root
 from .survey import Survey
 
 STAGE_SUFFIXES = (b".filling", b".sent", b".clearing")
@@ -46,14 +46,16 @@ class ResultListing(PlainValue):
     """What a job has changed in its `folder`, under the paths of `--fetch`.
 
     `files` has the `row` of each new or changed file, `links` [name, target], and `folders` [name, mode] of each new
-    one. `removed` are the names that it has deleted, and `missing` the paths of `--fetch` that do not exist. `kept` has
-    the first few of the `kept_count` names of other output. `problem` says why results are among them.
+    one. `modes` has the same for the other folders that it has touched, also above those paths. `removed` are the names
+    that it has deleted, and `missing` the paths of `--fetch` that do not exist. `kept` has the first few of the
+    `kept_count` names of other output. `problem` says why results are among them.
     """
 
     folder: bytes
     files: Sequence[Sequence[Any]] = ()
     links: Sequence[Sequence[bytes]] = ()
     folders: Sequence[Sequence[Any]] = ()
+    modes: Sequence[Sequence[Any]] = ()
     removed: Sequence[bytes] = ()
     missing: Sequence[bytes] = ()
     kept: Sequence[bytes] = ()
@@ -166,7 +168,7 @@ class JobFolder:
         for name, mode_and_time in tree.folders.items():
             if mode_and_time is not None:
                 mode, mtime_ns = mode_and_time
-                os.chmod(self._path(name), mode & 0o775 | 0o700)
+                os.chmod(self._path(name), folder_mode_in_copy(mode))
                 os.utime(self._path(name), ns=(mtime_ns, mtime_ns))
         inodes = {name: os.lstat(self._path(name)).st_ino for name in tree.folders}
         record = pack_fields({"mtimes": mtimes, "folders": inodes, **self._origin})
@@ -213,7 +215,13 @@ class JobFolder:
                     unreadable.append(name)
 
         listing = ResultListing(folder=self.path, missing=[name for name in wanted if self._lacks(name, wanted)])
-        folders = [name for name in survey.folders if survey.is_new_folder(name) and is_fetched(name, wanted)]
+        above = {folder for name in wanted for folder in lineage(parent_of(name))}
+        folders: list[tuple[bytes, int]] = []
+        modes: list[tuple[bytes, int]] = []
+        for name in filter(survey.is_touched_folder, survey.folders):
+            if (is_wanted := is_fetched(name, wanted)) or name in above:
+                rows = folders if is_wanted and survey.is_new_folder(name) else modes
+                rows.append((name, survey.folders[name].st_mode & 0o777))
         if (count := len(files) + len(links)) > MAX_FILES:
             problem = f"there are {count} files, and the limit is {MAX_FILES}"
             kept, files = [*survey.closed, *survey.output], []
@@ -222,7 +230,8 @@ class JobFolder:
             if lists_all_kinds:
                 listing = listing.replace(
                     links=links,
-                    folders=[(name, survey.folders[name].st_mode & 0o777) for name in folders],
+                    folders=folders,
+                    modes=modes,
                     removed=[name for name in survey.removed(kept) if is_fetched(name, wanted)],
                 )
         listing = listing.replace(kept=sorted(kept)[:_MAX_KEPT_NAMES], kept_count=len(kept))

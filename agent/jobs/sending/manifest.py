@@ -14,6 +14,10 @@ type Layers = Sequence[Sequence[bytes]]
 """Snapshots, each as the digests of its manifest. Later ones win."""
 
 
+def folder_mode_in_copy(mode: int) -> int:
+    return mode & 0o775 | 0o700
+
+
 class Manifest(PlainValue):
     """What a snapshot holds, by name.
 

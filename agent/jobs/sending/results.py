@@ -22,6 +22,7 @@ from ..system import state_dirs
 from .block_store import BlockStore
 from .blocks import BlockStream, FileEntry, open_to_read
 from .home_folder import HomeFolder, is_folder, status_at
+from .manifest import folder_mode_in_copy
 from .paths import is_fetched, lineage, parent_of
 from .received import Received
 from .removed import RemovedFiles
@@ -44,6 +45,7 @@ class ResultSaver:
         # A repeated fetch uses the same name, and so removes what a crash has left.
         self._temporary_name = f".shoal-{key}.part".encode()
         self._folder_paths = {b"": files.root}
+        self._folder_modes: dict[bytes, int] = {}
         self._displaced_folders: set[bytes] = set()
         self._changed_folders: set[bytes] = set()
         self.may_replace: bool = True
@@ -62,7 +64,19 @@ class ResultSaver:
 
     def save_folder(self, name: bytes, mode: int) -> None:
         self._accept(name)
-        self._folder(name, mode & 0o777 | 0o700)
+        self._folder_modes[name] = mode
+        self._folder(name)
+
+    def save_mode(self, name: bytes, mode: int) -> None:
+        """Notes a folder's mode, in case a result needs it made. Repeats a `chmod`, unless the user has done one."""
+        self._folder_modes[name] = mode
+        received = self._received.tree.folders.get(name)
+        if received is None or mode == folder_mode_in_copy(received[0]) or not is_fetched(name, self._files.fetch):
+            return
+        status = self._home.status(name)
+        if self.may_replace and status and is_folder(status) and status.st_mode & 0o777 in (received[0], mode):
+            self.save_folder(name, mode)
+            _set_folder_mode(self._path(name), mode)
 
     def save_file(self, entry: FileEntry, stream: BlockStream) -> None:
         """Saves the next file of the stream."""
@@ -205,14 +219,14 @@ class ResultSaver:
             return self._home.places[name]
         return self._folder_paths[parent_of(name)] + b"/" + os.path.basename(name)
 
-    def _folder(self, name: bytes, mode: int = 0o777) -> None:
+    def _folder(self, name: bytes) -> None:
         """Finds or makes a folder, and those above it; but not the working directory, which may be unmounted."""
         for each in () if name in self._folder_paths else lineage(name):
             if each not in self._folder_paths:
                 with _saving_alone():
-                    self._folder_paths[each] = self._find_or_make_folder(each, mode if each == name else 0o777)
+                    self._folder_paths[each] = self._find_or_make_folder(each)
 
-    def _find_or_make_folder(self, name: bytes, mode: int) -> bytes:
+    def _find_or_make_folder(self, name: bytes) -> bytes:
         status = status_at(path := self._path(name))
         if status is None and name in self._home.places and name in self._received.tree.folders:
             raise FileNotFoundError(errno.ENOENT, f"{os.fsdecode(path)} is missing")
@@ -226,7 +240,10 @@ class ResultSaver:
         if not is_free or self._is_displaced(name):
             self._displaced_folders.add(name)
         if not _is_folder_at(path):
-            os.mkdir(path, mode)
+            os.mkdir(path, 0o700 if name in self._folder_modes else 0o777)
+            if name in self._folder_modes:  # The job's umask counts, and not that of this process.
+                with contextlib.suppress(PermissionError):  # FAT, for one, has no modes.
+                    _set_folder_mode(path, self._folder_modes[name])
         self._changed_folders.add(os.path.dirname(path))
         return path
 
@@ -264,6 +281,11 @@ class ResultSaver:
             if status is None or is_equal(path, status):
                 self.clashes[name] = os.path.basename(path)
                 return
+
+
+def _set_folder_mode(path: bytes, mode: int) -> None:
+    """Keeps an inherited setgid bit, and the owner's rights, without which no result could be saved there."""
+    os.chmod(path, os.stat(path).st_mode & 0o7000 | mode & 0o777 | 0o700)
 
 
 def _is_folder_at(path: bytes) -> bool:

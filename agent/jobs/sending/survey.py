@@ -39,6 +39,10 @@ class Survey:
     def is_new_folder(self, name: bytes) -> bool:
         return name not in self._inodes
 
+    def is_touched_folder(self, name: bytes) -> bool:
+        """Returns True if the job may have given one of the `folders` its mode."""
+        return self.is_new_folder(name) or self.folders[name].st_ctime_ns > self._filled_at
+
     def _visit(self, folder: bytes, own_status: os.stat_result | None) -> Iterator[tuple[bytes, os.stat_result]]:
         """Sorts what is in a folder, and yields its subfolders."""
         prefix = folder and folder + b"/"

@@ -278,3 +278,20 @@ def test_a_closed_folder_stays_on_the_node_and_the_other_results_come_back(proje
     assert (read(project), read(copy.folder)) == ({"a.py": "", "result": "1"}, {"db/table": "2"})
     assert fetch.warnings == [f"not fetched, and kept in beta:{copy.folder}: db"]
     assert fetch.failure == is_failure * f"cannot fetch all results: db is not readable; look in beta:{copy.folder}"
+
+
+@pytest.mark.parametrize("own_umask", [0o077, 0])
+def test_folders_get_the_modes_that_the_job_gave_them(project, own_umask):
+    write(project, dict.fromkeys(("old/closed/a", "old/yours/a", "old/open/a"), ""))
+    (project / "old/open").chmod(0o777)
+    copy = sent(project, fetch="new/out old")
+    run(copy, "umask 022; mkdir -p new/out/own; touch new/out/r old/open/b; chmod 700 new/out/own old/closed old/yours")
+    (project / "old/yours").chmod(0o710)
+    umask = os.umask(own_umask)
+    try:
+        copy.fetch()
+    finally:
+        os.umask(umask)
+    modes = {"new": 0o755, "new/out": 0o755, "new/out/own": 0o700}
+    modes |= {"old/closed": 0o700, "old/yours": 0o710, "old/open": 0o777}
+    assert {name: (project / name).stat().st_mode & 0o777 for name in modes} == modes
