@@ -93,14 +93,14 @@ class Fetch:
         for name, mode in listing.folders:
             with self._failing_alone(name):
                 saver.save_folder(name, mode)
-        flags, link_flags = bytearray(len(listing.files)), bytearray(len(listing.links))
+        entries, link_flags = [FileEntry(*row) for row in listing.files], bytearray(len(listing.links))
         blocks = channel.receive_blocks()
         stream = BlockStream(blocks)
-        for index, entry in enumerate(FileEntry(*row) for row in listing.files):
-            with self._failing_alone(entry.name):
-                saver.save_file(entry, stream)
-                flags[index] = 1
-            stream.skip_file()
+        with saver.expecting(entries, listing.removed, is_removal_certain=self._has_seen_end):
+            for entry in entries:
+                with self._failing_alone(entry.name):
+                    saver.save_file(entry, stream)
+                stream.skip_file()
         if any(blocks):
             raise TryAgain("the contents are longer than the files")
         for index, (name, target) in enumerate(listing.links):
@@ -111,7 +111,8 @@ class Fetch:
 
         if listing.removed and files.mirrors_changes and saver.may_replace:
             self._delete(listing.removed, saver)
-        channel.send(ResultsSaved(flags=bytes(flags), link_flags=bytes(link_flags)))
+        flags = bytes(entry.name in saver.saved_files for entry in entries)
+        channel.send(ResultsSaved(flags=flags, link_flags=bytes(link_flags)))
         channel.receive(StepDone)
 
     def _delete(self, names: Sequence[bytes], saver: ResultSaver) -> None:

@@ -63,7 +63,7 @@ class Received:
     def has_contents(self, name: bytes, path: bytes) -> bool:
         """Returns True if the file at `path` holds what was received as the file `name`."""
         with contextlib.suppress(OSError, IndexError), open(open_to_read(path), "rb") as file:
-            return all(file.read(len(part)) == part for part in self._contents(name)) and not file.read(1)
+            return all(file.read(len(part)) == part for part in self.contents(name)) and not file.read(1)
         return False
 
     @functools.cached_property
@@ -75,7 +75,7 @@ class Received:
             for entry, offset in zip(entries, itertools.accumulate((e.size for e in entries), initial=0), strict=False)
         }
 
-    def _contents(self, name: bytes) -> Iterator[bytes]:
+    def contents(self, name: bytes) -> Iterator[bytes]:
         number, offset = self._positions[name]
         end = offset + self.tree.files[name].size
         digests = self._manifests[number].blocks

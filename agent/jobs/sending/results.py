@@ -2,7 +2,7 @@
 
 A result changes a name only if home still has what the attempt received there, which may be nothing. Anything else is a
 *clash*: home keeps the name, and the result goes beside it. What home already has needs no change, so each step may be
-repeated after a crash.
+repeated after a crash. The files of one database clash together.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import BinaryIO, NamedTuple
 
 from ..model.spec import FileSet
 from ..system import state_dirs
 from .block_store import BlockStore
-from .blocks import BlockStream, FileEntry, open_to_read
+from .blocks import BlockStream, FileEntry, digest_of, open_to_read
+from .databases import database_of, files_of_database
 from .home_folder import HomeFolder, is_folder, status_at
 from .manifest import folder_mode_in_copy
 from .paths import is_fetched, lineage, parent_of
@@ -29,6 +32,20 @@ from .removed import RemovedFiles
 
 # Says whether what is at a path, with this status, equals a result.
 type _Comparison = Callable[[bytes, os.stat_result], bool]
+
+
+class _Arrival(NamedTuple):
+    """A file whose contents wait at the path `temporary`."""
+
+    entry: FileEntry
+    temporary: bytes
+
+    def is_equal(self, path: bytes, status: os.stat_result) -> bool:
+        filecmp.clear_cache()
+        return stat.S_ISREG(status.st_mode) and filecmp.cmp(self.temporary, path, shallow=False)
+
+    def is_at(self, path: bytes) -> bool:
+        return (status := status_at(path)) is not None and self.is_equal(path, status)
 
 
 class ResultSaver:
@@ -42,8 +59,13 @@ class ResultSaver:
         self._home = HomeFolder(files.roots, files.places)
         self._received = received
         self._suffix = f".shoal-{tag}".encode()
-        # A repeated fetch uses the same name, and so removes what a crash has left.
-        self._temporary_name = f".shoal-{key}.part".encode()
+        self._key = key.encode()
+        # For each database, the number of its files that have yet to arrive, and the others.
+        self._awaited = Counter[bytes]()
+        self._arrivals: dict[bytes, dict[bytes, _Arrival]] = {}
+        self._own_results: dict[bytes, bytes] = {}
+        self._lacking: set[bytes] = set()
+        self._is_removal_certain = False
         self._folder_paths = {b"": files.root}
         self._folder_modes: dict[bytes, int] = {}
         self._displaced_folders: set[bytes] = set()
@@ -54,6 +76,8 @@ class ResultSaver:
         """The `digests` of the task's earlier attempts; None for a job that is never retried."""
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of each saved file that the job itself has added to the user's folder."""
+        self.saved_files: set[bytes] = set()
+        """The files that are on the user's disk, under their names or beside them."""
         self.changed: set[bytes] = set()
         """The names that the job has changed in its copy, whatever has become of them."""
         self.clashes: dict[bytes, bytes] = {}
@@ -78,25 +102,113 @@ class ResultSaver:
             self.save_folder(name, mode)
             _set_folder_mode(self._path(name), mode)
 
+    @contextlib.contextmanager
+    def expecting(
+        self, entries: Iterable[FileEntry], removed: Iterable[bytes], *, is_removal_certain: bool
+    ) -> Generator[None]:
+        """Encloses the calls of `save_file` for `entries`. `removed` are the names that the copy lacks."""
+        self._awaited = Counter(database_of(entry.name) for entry in entries)
+        self._lacking, self._is_removal_certain = {*removed}, is_removal_certain
+        try:
+            yield
+        finally:
+            for arrivals in self._arrivals.values():
+                _discard(arrivals.values())
+            self._arrivals.clear()
+
     def save_file(self, entry: FileEntry, stream: BlockStream) -> None:
-        """Saves the next file of the stream."""
+        """Saves the next file of the stream. One of a database waits until all of its files have arrived."""
         stream.begin_file(entry)
-        name, digest = entry.name, hashlib.sha256()
-        with self._temporary_for(name) as temporary:
-            is_own = self.own_digests is not None and not self._received.is_from_submission(name)
+        name, database, digest = entry.name, database_of(entry.name), hashlib.sha256()
+        self._accept(name)
+        is_own = self.own_digests is not None and not self._received.is_from_submission(name)
+        with self._new_temporary(entry) as file:
+            stream.write_file(file.fileno(), entry, digest.update if is_own else None)
+        if is_own:
+            self._own_results[name] = digest.digest()
+        self._awaited[database] -= 1
+        if self._awaited[database] <= 0:
+            try:
+                with _saving_alone():
+                    self._place_files(database, self._arrivals[database])
+            finally:
+                _discard(self._arrivals.pop(database).values())
+
+    @contextlib.contextmanager
+    def _new_temporary(self, entry: FileEntry) -> Generator[BinaryIO]:
+        """Yields the file for the contents of an entry, and adds it to the arrivals of its database."""
+        temporary = self._free_temporary_path(name := entry.name)
+        self._arrivals.setdefault(database_of(name), {})[name] = arrival = _Arrival(entry, temporary)
+        try:
             with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                stream.write_file(file.fileno(), entry, digest.update if is_own else None)
+                yield file
+                file.flush()
                 os.fsync(file.fileno())
+        except OSError:  # The other results may need the space.
+            _discard([arrival])
+            raise
 
-            def is_equal(path: bytes, status: os.stat_result) -> bool:
-                filecmp.clear_cache()
-                return stat.S_ISREG(status.st_mode) and filecmp.cmp(temporary, path, shallow=False)
-
-            with _saving_alone():
+    def _place_files(self, database: bytes, arrivals: Mapping[bytes, _Arrival]) -> None:
+        """Puts the changed files of one database in place, or all beside it. Most files are alone in theirs."""
+        names = [*arrivals]
+        others = [name for name in self._files_present(database) if name not in arrivals]
+        stale = [name for name in others if name in self._lacking] if database in arrivals else []
+        if len(names) + len(others) > 1 and self._would_mix(arrivals, others, stale):
+            self._put_database_beside(database)
+        else:
+            for name in filter(self._exists, stale):  # Other deletions may be withheld, but an old log must not stay.
+                self._accept(name)
+                self.removed.take(name)
+            for name, (entry, temporary) in arrivals.items():
                 if not (self._try_replace_with_file(entry, temporary) or self._is_no_change(entry, temporary)):
-                    self._put_beside_unless_there(name, temporary, is_equal)
-        if is_own and name not in self.clashes:
-            self.digests[name] = digest.digest()
+                    self._put_beside_unless_there(name, temporary, arrivals[name].is_equal)
+        self.saved_files.update(names)
+        self.digests |= {n: self._own_results[n] for n in names if n in self._own_results and n not in self.clashes}
+
+    def _exists(self, name: bytes) -> bool:
+        """Returns True if home has a file or a link of this name."""
+        return os.path.lexists(path := self._home.path(name)) and not _is_folder_at(path)
+
+    def _files_present(self, database: bytes) -> list[bytes]:
+        """Returns those files of a database that home has, or that the job has received."""
+        names = () if self._is_displaced(database) else files_of_database(database)
+        return [name for name in names if name in self._received.tree.files or self._exists(name)]
+
+    def _is_untouched(self, name: bytes) -> bool:
+        """Returns True if home has what the job received as this file, or lacks it as the job's copy does."""
+        if (status := self._home.status(name)) is None:
+            return name not in self._received.tree.files or name in self._lacking
+        return self._received.is_unchanged(self._home, name, status)
+
+    def _would_mix(self, arrivals: Mapping[bytes, _Arrival], others: Sequence[bytes], stale: Sequence[bytes]) -> bool:
+        """Returns True if saving the `arrivals` could give a database the files of two different states."""
+        if self._is_displaced(next(iter(arrivals))):
+            return False
+        news = [name for name, arrival in arrivals.items() if not arrival.is_at(self._path(name))]
+        if all(self._is_no_change(*arrivals[name]) for name in news) and not any(map(self._exists, stale)):
+            return False
+        if not self.may_replace or (stale and not self._is_removal_certain):
+            return True
+        return not all(map(self._is_untouched, (*news, *others)))
+
+    def _put_database_beside(self, database: bytes) -> None:
+        """Saves the job's state of a database, with the files that it has not changed, under a name that opens."""
+        names, arrivals = files_of_database(database), self._arrivals[database]
+        for name in names:
+            if (entry := self._received.tree.files.get(name)) and name not in arrivals and name not in self._lacking:
+                with self._new_temporary(entry) as file:
+                    file.writelines(self._received.contents(name))
+                    os.fchmod(file.fileno(), entry.mode)
+        for beside in self._paths_beside(database):
+            paths = dict(zip(names, files_of_database(beside), strict=True))
+            taken = [name for name, path in paths.items() if status_at(path)]
+            if all(name in arrivals and arrivals[name].is_at(paths[name]) for name in taken):
+                for name, arrival in sorted(arrivals.items()):
+                    os.replace(arrival.temporary, paths[name])
+                    self.clashes[name] = os.path.basename(paths[name])
+                break
+        # A later attempt must get all of home's state, and not some files of it.
+        self.changed.update(name for name in self._files_present(database) if is_fetched(name, self._files.fetch))
 
     def _try_replace_with_file(self, entry: FileEntry, temporary: bytes) -> bool:
         status = status_at(path := self._path(entry.name))
@@ -148,11 +260,16 @@ class ResultSaver:
         with _saving_alone():
             present = {name: status for name in doomed if (status := self._home.status(name)) is not None}
             for name in doomed:
-                if not self._may_delete(name, present.get(name)):
+                if not self._may_delete(name, present.get(name)) or (name in present and self._is_needed(name)):
                     self.clashes[name] = b""
             for name, status in () if self.clashes else present.items():
                 self._delete(name, status)
                 self._changed_folders.add(os.path.dirname(self._home.path(name)))
+
+    def _is_needed(self, name: bytes) -> bool:
+        """Returns True for a file of a database that has changed at home."""
+        others = {*self._files_present(database_of(name))} - self.saved_files - {name}
+        return self._exists(name) and not all(map(self._is_untouched, others))
 
     def _may_delete(self, name: bytes, status: os.stat_result | None) -> bool:
         if status is None:  # It may be behind a link.
@@ -197,17 +314,22 @@ class ResultSaver:
     def _temporary_for(self, name: bytes) -> Generator[bytes]:
         """Makes the folders of a result, and yields a free path from which it can be renamed into place."""
         self._accept(name)
-        self._folder(parent_of(name))
-        folder = os.path.dirname(self._path(name))
-        self._changed_folders.add(folder)
-        temporary = folder + b"/" + self._temporary_name
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(temporary)
+        temporary = self._free_temporary_path(name)
         try:
             yield temporary
         finally:
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
+
+    def _free_temporary_path(self, name: bytes) -> bytes:
+        self._folder(parent_of(name))
+        folder = os.path.dirname(self._path(name))
+        self._changed_folders.add(folder)
+        # A repeated fetch uses the same name, and so removes what a crash has left.
+        temporary = b"%s/.shoal-%s-%s.part" % (folder, self._key, digest_of(name)[:8].hex().encode())
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
+        return temporary
 
     def _is_displaced(self, name: bytes) -> bool:
         """Returns True for a name in a folder that has gone beside its own name."""
@@ -281,6 +403,12 @@ class ResultSaver:
             if status is None or is_equal(path, status):
                 self.clashes[name] = os.path.basename(path)
                 return
+
+
+def _discard(arrivals: Iterable[_Arrival]) -> None:
+    for arrival in arrivals:
+        with contextlib.suppress(OSError):
+            os.unlink(arrival.temporary)
 
 
 def _set_folder_mode(path: bytes, mode: int) -> None:

@@ -1,9 +1,12 @@
 """What `--fetch` does to the user's folder."""
 
+import contextlib
 import errno
 import os
 import shutil
+import sqlite3
 import subprocess
+import sys
 
 import pytest
 from shoal.agent.jobs.queue.batch import JobId
@@ -295,3 +298,59 @@ def test_folders_get_the_modes_that_the_job_gave_them(project, own_umask):
     modes = {"new": 0o755, "new/out": 0o755, "new/out/own": 0o700}
     modes |= {"old/closed": 0o700, "old/yours": 0o710, "old/open": 0o777}
     assert {name: (project / name).stat().st_mode & 0o777 for name in modes} == modes
+
+
+def query(path, statement="select * from t"):
+    with contextlib.closing(sqlite3.connect(path, autocommit=True)) as database:
+        return [value for (value,) in database.execute(statement)]
+
+
+def test_a_log_that_a_job_has_left_does_not_land_beside_a_changed_database(project):
+    (project / "out").mkdir()
+    for statement in "pragma journal_mode=wal", "create table t as select 'old'":
+        query(project / "out/db", statement)
+    copy = sent(project, fetch="out")
+    job = "import os, sqlite3; (c := sqlite3.connect('out/db')).execute('insert into t values (1)'); c.commit()"
+    subprocess.run([sys.executable, "-Sc", f"{job}; os._exit(0)"], cwd=copy.folder, check=True)
+    query(project / "out/db", "insert into t values ('you')")
+    copy.fetch(clears=False)
+    assert "out/db-wal" in copy.fetch().clash
+    assert read(project / "out").keys() == {"db", "db.shoal-7", "db.shoal-7-wal", "db.shoal-7-shm"}
+    assert (query(project / "out/db"), query(project / "out/db.shoal-7")) == (["old", "you"], ["old", 1])
+
+
+@pytest.mark.parametrize(
+    ("script", "edit", "changes"),
+    [
+        ("printf job >db", {"db-journal": "you"}, {"db.shoal-7": "job", "db.shoal-7-wal": "old"}),
+        ("printf job >db; rm db-wal", {"db-wal": "you"}, {"db.shoal-7": "job"}),
+        (
+            "printf job | tee db db-2 db-wal",
+            {"db": "you"},
+            {"db-2": "job", "db.shoal-7": "job", "db.shoal-7-wal": "job"},
+        ),
+        ("rm db-wal", {"db": "you"}, {}),
+        ("printf job | tee db db-wal", {"db": "job"}, {"db-wal": "job"}),  # as after a crash between the two
+        ("printf job | tee db other; rm db-wal", {"other": "you"}, {"db": "job", "db-wal": "", "other.shoal-7": "job"}),
+    ],
+)
+def test_the_files_of_a_database_change_together_or_not_at_all(project, script, edit, changes):
+    write(project / "out", before := {"db": "old", "db-wal": "old"})
+    copy = run(sent(project, fetch="out"), f"cd out; {script}")
+    write(project / "out", edit)
+    fetch = copy.fetch()
+    assert read(project / "out") == {name: text for name, text in (before | edit | changes).items() if text}
+    assert (fetch.failure, bool(fetch.clash)) == ("", "you" in edit.values())
+
+
+def test_no_file_of_a_database_is_saved_if_one_cannot_be(project, monkeypatch):
+    def write_all(descriptor, part, real=blocks.write_all):
+        if part == b"log":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        real(descriptor, part)
+
+    copy = sent(project, fetch="out")
+    write(copy.folder, database := {"out/db": "job", "out/db-wal": "log"})
+    write(copy.folder, other := {"out/" + "n" * 255: "job"})
+    monkeypatch.setattr(blocks, "write_all", write_all)
+    assert (bool(copy.fetch().failure), read(project), read(copy.folder)) == (True, other, database)
