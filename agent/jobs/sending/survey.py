@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 
 from ...protocol.frames import decode
-from .generated import BYTECODE_FOLDER, environment_entries
+from .generated import BYTECODE_FOLDER, environment_entries, environment_parts
 from .paths import lineage, parent_of
 
 
@@ -22,6 +22,7 @@ class Survey:
         self._inodes: Mapping[bytes, int] = fields.get("folders", {})
         self._wanted = {*wanted} - {b"."}
         self._towards_wanted = {folder for name in wanted for folder in lineage(name)}
+        self._environment_parts: set[bytes] = set()
         self.unchanged: list[bytes] = []
         """The files and links that are as they were sent."""
         self.output: dict[bytes, os.stat_result] = {}
@@ -31,7 +32,7 @@ class Survey:
         self.closed: list[bytes] = []
         """The other folders, such as one that a container has made as root."""
         self.generated: list[bytes] = []
-        """Bytecode, and the entries of virtual environments. A folder that has nothing else is among them."""
+        """Bytecode, and what belongs to virtual environments. A folder that has nothing else is among them."""
         unvisited: list[tuple[bytes, os.stat_result | None]] = [(b"", None)]
         while unvisited:
             unvisited += self._visit(*unvisited.pop())
@@ -50,9 +51,11 @@ class Survey:
         try:
             children = {*map(os.fsencode, os.listdir(descriptor))}
             environment = set[bytes]() if folder in self._wanted else environment_entries(children)
-            generated = {
-                child for child in children & {*environment, BYTECODE_FOLDER} if self._is_spare(prefix + child)
-            }
+            if spare := [child for child in environment if self._is_spare(prefix + child)]:
+                self._environment_parts.update(prefix + n for n in environment_parts(self._path + b"/" + folder, spare))
+            generated = {child for child in children if prefix + child in self._environment_parts}
+            if BYTECODE_FOLDER in children and self._is_spare(prefix + BYTECODE_FOLDER):
+                generated.add(BYTECODE_FOLDER)
             if environment and generated == children and own_status is not None and self._is_spare(folder):
                 self.generated.append(folder)
                 return

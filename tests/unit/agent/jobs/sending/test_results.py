@@ -218,7 +218,7 @@ def test_a_superseded_attempt_takes_no_name(project):
 def test_other_output_stays_on_the_node_and_is_named(project):
     write(project, {"a.py": "", "changed": "1"})
     copy = sent(project, fetch="deep/er/result absent")
-    made = ("deep/er/result", "model.bin", "changed", ".venv/pyvenv.cfg", ".venv/lib/x", "__pycache__/a.pyc")
+    made = ("deep/er/result", "model.bin", "changed", ".venv/pyvenv.cfg", ".venv/bin/python", "__pycache__/a.pyc")
     write(copy.folder, dict.fromkeys(made, "2"))
     fetch = copy.fetch()
     assert read(copy.folder) == {"model.bin": "2", "changed": "2"}
@@ -354,3 +354,18 @@ def test_no_file_of_a_database_is_saved_if_one_cannot_be(project, monkeypatch):
     write(copy.folder, other := {"out/" + "n" * 255: "job"})
     monkeypatch.setattr(blocks, "write_all", write_all)
     assert (bool(copy.fetch().failure), read(project), read(copy.folder)) == (True, other, database)
+
+
+def test_a_file_in_a_venvs_folders_is_a_result_unless_a_package_has_put_it_there(project):
+    copy = sent(project, fetch="out")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", copy.folder / "out/run"], check=True)
+    (packages,) = copy.folder.glob("out/run/lib/*/site-packages")
+    write(packages, {"a-1.dist-info/RECORD": 'a.py,,\n../../../bin/a,,\n"../../../share/a/b,c",,\n', "a.py": ""})
+    write(copy.folder / "out/conda", {"conda-meta/a.json": '{"files": ["lib/a.so"]}', "conda-meta/bad.json": "["})
+    write(copy.folder / "out", dict.fromkeys(("run/bin/a", "run/share/a/b,c", "conda/lib/a.so"), "package"))
+    results = dict.fromkeys(("run/share/m", "run/bin/m", "run/lib/m", "run/etc/deep/m", "conda/lib/m"), "job")
+    write(copy.folder / "out", results)
+    write(copy.folder, {".venv/pyvenv.cfg": "", ".venv/share/m": "job"})
+    assert copy.fetch().warnings == [f"not fetched, and kept in beta:{copy.folder}: .venv/share/m"]
+    assert (read(project / "out"), read(copy.folder)) == (results, {".venv/share/m": "job"})
+    assert sorted(path.name for path in (project / "out/run").iterdir()) == ["bin", "etc", "lib", "share"]
