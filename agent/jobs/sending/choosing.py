@@ -16,6 +16,7 @@ from .generated import BYTECODE_FOLDER, environment_entries
 from .git_rules import ignored_by_git
 from .home_folder import HomeFolder, is_folder, status_at
 from .paths import follow, is_private, is_shoals_own, lineage, name_of, parent_of
+from .secrets import holds_secret
 
 MAX_FILES = 50_000
 MAX_UNNAMED_BYTES = 256 << 20
@@ -147,7 +148,9 @@ class Selection:
                         yield name, None
                 elif (status := status_at(path + child)) is None:
                     continue
-                elif skips_unreadable and not (stat.S_ISLNK(status.st_mode) or os.access(path + child, os.R_OK)):
+                elif holds_secret(path + child) or (
+                    skips_unreadable and not (stat.S_ISLNK(status.st_mode) or os.access(path + child, os.R_OK))
+                ):
                     yield name, None
                 elif stat.S_ISDIR(status.st_mode):
                     unvisited.append((name, status, ignored))

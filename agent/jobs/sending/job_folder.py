@@ -35,6 +35,7 @@ from .blocks import Block, BlockStream, FileEntry
 from .choosing import MAX_FILES
 from .manifest import Manifest, Tree, folder_mode_in_copy
 from .paths import follow, is_fetched, is_within, lineage, parent_of, relative_target, relocate, strip_root
+from .secrets import holds_secret
 from .survey import Survey
 
 STAGE_SUFFIXES = (b".filling", b".sent", b".clearing")
@@ -204,7 +205,7 @@ class JobFolder:
             name for name in kept if is_fetched(name, wanted) or any(is_within(each, [name]) for each in wanted)
         ]
         for name, status in sorted(survey.output.items()):
-            is_wanted = is_fetched(name, wanted)
+            is_wanted = is_fetched(name, wanted) and (name in wanted or not holds_secret(self._path(name)))
             if is_wanted and stat.S_ISLNK(status.st_mode) and lists_all_kinds and self._follow(name) is not None:
                 links.append((name, self._relative_target(name)))
             elif is_wanted and stat.S_ISREG(status.st_mode) and os.access(self._path(name), os.R_OK):

@@ -18,7 +18,8 @@ _KEY_OF_ARGUMENT = re.compile(rb"\A[\w.+-]+=")
 # The names that are sent or fetched only if the user names them: git's and shoal's own, and the usual secrets.
 _PRIVATE_NAME = re.compile(
     rb"""
-    \.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|env.*)
+    \.(git|git-credentials|ssh|aws|gnupg|netrc|pypirc|pgpass|env.*)
+    | kaggle\.json
     | \.shoal-(removed|.*\.part)
     | .*\.env
     | id_(rsa|dsa|ecdsa|ed25519) (?!.*\.pub\Z) ([-_.\d].*)?  # with any suffix, such as _sk or _github

@@ -29,6 +29,7 @@ from .manifest import folder_mode_in_copy
 from .paths import is_fetched, lineage, parent_of
 from .received import Received
 from .removed import RemovedFiles
+from .secrets import holds_secret
 
 # Says whether what is at a path, with this status, equals a result.
 type _Comparison = Callable[[bytes, os.stat_result], bool]
@@ -295,6 +296,12 @@ class ResultSaver:
             is_equal = hashlib.file_digest(file, "sha256").digest() == digest
         return is_equal and FileEntry.of(name, status).matches(os.lstat(path))
 
+    def _keep_secret(self, name: bytes) -> None:
+        """Keeps later attempts, which get the `changed` names from home, from getting a secret that was withheld."""
+        is_named = name in self._files.fetch or name in self._received.tree.files
+        if not is_named and holds_secret(self._path(name)):
+            self.changed.discard(name)
+
     def flush(self) -> None:
         """Makes the changes so far survive a power cut."""
         for folder in self.removed.changed_folders | self._changed_folders:
@@ -359,6 +366,7 @@ class ResultSaver:
         if not is_free:
             path = next(each for each in self._paths_beside(name) if not os.path.lexists(each) or _is_folder_at(each))
             self.clashes[name] = os.path.basename(path)
+            self._keep_secret(name)
         if not is_free or self._is_displaced(name):
             self._displaced_folders.add(name)
         if not _is_folder_at(path):
@@ -395,6 +403,7 @@ class ResultSaver:
         return itertools.chain([first], (first + b"-%d" % number for number in itertools.count(2)))
 
     def _put_beside_unless_there(self, name: bytes, temporary: bytes, is_equal: _Comparison) -> None:
+        self._keep_secret(name)
         if (status := status_at(self._path(name))) is not None and is_equal(self._path(name), status):
             return
         for path in self._paths_beside(name):

@@ -65,6 +65,25 @@ def test_keys_and_tokens_stay_at_home(project):
     assert read(sent(project).folder).keys() == others
 
 
+def test_files_whose_contents_show_a_secret_travel_only_if_named(project):
+    key, certificate = (f"-----BEGIN {kind}-----\n" for kind in ("RSA PRIVATE KEY", "CERTIFICATE"))
+    secrets = {".npmrc": "//host/:_authToken=abc", ".pgpass": "", "deploy.key": key, "kaggle.json": ""}
+    secrets["out/server.pem"] = certificate + key
+    others = {"ca.pem": certificate, "answers.key": "abc", "web/.npmrc": "fund=false\n//host/:_authToken=${TOKEN}\n"}
+    write(project, secrets | others)
+    spec, warnings = snapshot(project, fetch="out")
+    assert warnings == [f"not sent: {', '.join(secrets)}; --send NAME sends one"]
+    assert read(sent(project, " ".join(secrets)).folder) == secrets
+    copy = Copy(spec).send()
+    assert read(copy.folder) == others
+
+    write(copy.folder, {"out/new.key": key, "out/server.pem": certificate})
+    assert copy.fetch().warnings == [f"not fetched, and kept in beta:{copy.folder}: out/new.key"]
+    assert "out/server.pem" not in read(Copy(spec, copy.task, is_retry=True).send().folder)
+    write((copy := sent(project, fetch="out/new.key")).folder, {"out/new.key": key})
+    assert (copy.fetch().warnings, read(project)["out/new.key"]) == ([], key)
+
+
 def test_git_must_be_able_to_say_what_it_ignores(project):
     write(project, {".gitignore": "*.json\r\n\r\nscratch/\r\n", "exp/run.py": "", "exp/key.json": "", "scratch/a": ""})
     subprocess.run(["git", "init", "-q"], cwd=project, check=True)
