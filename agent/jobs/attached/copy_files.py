@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable
 
 from ...errors import ShoalError, Unreachable
@@ -17,6 +16,7 @@ from ..sending.home_side import Fetch, send_files
 from ..sending.received import Received
 from ..sending.results import ResultSaver
 from ..system.events import start_daemon_thread
+from ..system.state_dirs import work_directory_after_end
 
 
 class CopyFiles:
@@ -48,7 +48,7 @@ class CopyFiles:
             case TransferMessage():
                 self._channels.deliver(message)
             case CopyReady(folder=bytes(folder)):
-                self.folder = os.path.join(os.path.dirname(folder).decode(errors="replace"), self._key)
+                self.folder = work_directory_after_end(folder.decode(errors="replace"), self._key)
                 start_daemon_thread(lambda: self._send(message))
             case CopyEnded() if message.wall_ms is not None or (self.folder and not message.skip and message.problem):
                 fetch = self.fetch = Fetch(self._node, self.folder, has_seen_end=message.wall_ms is not None)

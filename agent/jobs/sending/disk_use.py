@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ..system import state_dirs
 from .block_store import BlockStore
-from .job_folder import STAGE_SUFFIXES
+from .job_folder import PARENT_SUFFIX, STAGE_SUFFIXES
 
 
 class DiskUse(NamedTuple):
@@ -26,7 +26,7 @@ class DiskUse(NamedTuple):
 
 def list_disk_use() -> Iterator[DiskUse]:
     yield DiskUse("store", _size_of(store := BlockStore().directory), store)
-    paths = [*map(state_dirs.work_directory, state_dirs.list_directory(state_dirs.work_directory("")))]
+    paths = [*filter(None, map(_path_to_list, state_dirs.list_directory(state_dirs.work_directory(""))))]
     links = {os.path.realpath(path): path for path in paths if os.path.islink(path)}
     for path in paths:
         if os.path.isdir(path) and not os.path.islink(path):
@@ -35,6 +35,15 @@ def list_disk_use() -> Iterator[DiskUse]:
                 yield DiskUse("copy", _size_of(path), path)
             else:
                 yield DiskUse("kept output", _size_of(path), path, os.path.basename(link))
+
+
+def _path_to_list(name: str) -> str:
+    """Returns the copy that an entry of the work folder stands for, or "" if it only holds the link to one."""
+    path = state_dirs.work_directory(name)
+    if name.endswith(PARENT_SUFFIX):
+        has_output = any(not os.path.islink(f"{path}/{each}") for each in state_dirs.list_directory(path))
+        return path if has_output else ""
+    return nested if "-" in name and os.path.lexists(nested := f"{path}/{name}") else path
 
 
 def _size_of(top: str) -> int:

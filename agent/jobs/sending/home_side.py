@@ -13,7 +13,7 @@ from ..model.transfer_messages import BlocksWanted, FetchResults, FillFolder, Re
 from .block_store import BlockStore
 from .blocks import BlockStream, FileEntry
 from .channel import Channel, Channels, explain_error
-from .job_folder import ResultListing
+from .job_folder import PARENT_SUFFIX, ResultListing
 from .paths import list_names, name_of, parent_of
 from .results import ResultSaver
 
@@ -86,6 +86,10 @@ class Fetch:
         if listing.kept_count:
             kept = list_names(listing.kept, listing.kept_count)
             self.warnings.append(f"not fetched, and kept in {self._node}:{self._folder}: {kept}")
+        if listing.above_count:
+            place = f"{self._node}:{self._folder}{PARENT_SUFFIX}"
+            kept = list_names(listing.above, listing.above_count)
+            self.warnings.append(f"written above the job's copy, and kept in {place}: {kept}")
 
         for name, mode in listing.modes:
             with self._failing_alone(name):

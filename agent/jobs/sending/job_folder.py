@@ -11,6 +11,9 @@ For a job with `--fetch`, each has the `socket` of the node's agent.
 Programs store absolute paths in their results, as Lightning does in checkpoints, and expect them to hold at the next
 run. So the job runs under a `name` that later attempts get too, while KEY is a link to it. Once the job has ended, the
 two swap, and the next copy may take the name.
+
+That path is NAME/NAME, so that jobs do not share their `..`. The outer folder becomes KEY.parent. A job of a 0.19.0
+home has no name, and runs in KEY.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from .secrets import holds_secret
 from .survey import Survey
 
 STAGE_SUFFIXES = (b".filling", b".sent", b".clearing")
+PARENT_SUFFIX = ".parent"
 _MAX_KEPT_NAMES = 3
 _LONGEST_TICK_MS = 20
 
@@ -49,7 +53,8 @@ class ResultListing(PlainValue):
     `files` has the `row` of each new or changed file, `links` [name, target], and `folders` [name, mode] of each new
     one. `modes` has the same for the other folders that it has touched, also above those paths. `removed` are the names
     that it has deleted, and `missing` the paths of `--fetch` that do not exist. `kept` has the first few of the
-    `kept_count` names of other output. `problem` says why results are among them.
+    `kept_count` names of other output. `problem` says why results are among them. `above` and `above_count` are the
+    same for what it has written to `..`.
     """
 
     folder: bytes
@@ -61,6 +66,8 @@ class ResultListing(PlainValue):
     missing: Sequence[bytes] = ()
     kept: Sequence[bytes] = ()
     kept_count: int = 0
+    above: Sequence[bytes] = ()
+    above_count: int = 0
     problem: str = ""
 
 
@@ -72,26 +79,29 @@ class JobFolder:
             raise BadFrame(f"{key!r} cannot be the name of a folder")
         self.path: bytes = os.fsencode(state_dirs.work_directory(key))
         self._filling, self._sent, self._clearing = (self.path + suffix for suffix in STAGE_SUFFIXES)
+        self._parent = self.path + PARENT_SUFFIX.encode()
+        self._own_name = f"copy-{key.replace('.', '_')}"
 
     def create(
         self, files: FileSet, launch: CopyLaunch, variables: Variables, names: Sequence[str]
     ) -> tuple[CopyLaunch, Variables]:
-        """Creates the empty folder under the first free one of `names`, or else under its key.
+        """Creates the empty folder under the first free one of `names`, or else under one of its own.
 
         Returns the job's launch and variables for running in it.
         """
         state_dirs.make_private_directory(os.path.dirname(os.fsdecode(self.path)))
-        name = next(filter(_try_create_folder, names), "")
+        name = next(filter(_try_create_folder, (*names, self._own_name) if names else ()), "")
         try:
             with open(self._filling, "xb") as file:
                 file.write(pack_fields({"socket": launch.socket if files.fetch else "", "name": name}))
             if name:
-                os.symlink(os.fsencode(name), self.path)
+                os.mkdir(self.running_path, 0o700)
+                os.symlink(os.fsencode(_nested(name)), self.path)
             else:
                 os.mkdir(self.path, 0o700)
         except OSError:
             if name:
-                os.rmdir(state_dirs.work_directory(name))
+                remove_tmpdir(os.fsencode(state_dirs.work_directory(name)))
             raise
         arguments, variables = relocate(files, self.running_path, launch.arguments, variables)
         launch = launch.replace(directory=self.running_path, arguments=arguments)
@@ -114,31 +124,48 @@ class JobFolder:
     @property
     def running_path(self) -> bytes:
         """The folder's path as its job knows it."""
-        return os.fsencode(state_dirs.work_directory(name)) if (name := self._origin["name"]) else self.path
+        return os.fsencode(state_dirs.work_directory(_nested(name))) if (name := self._origin["name"]) else self.path
 
     def _give_up_name(self) -> None:
-        """Moves the folder of a job that has ended to its key. It may be repeated after a crash."""
+        """Moves the folder of a job that has ended, and its parent, to its key. It may be repeated after a crash."""
         leaving = self.path + b".leaving"  # While either link exists, the name is this copy's.
         if os.path.islink(self.path):
             os.rename(self.path, leaving)
         if not os.path.islink(leaving):
             return
-        with contextlib.suppress(FileNotFoundError, FileExistsError):  # The folder is gone, or its name is taken again.
-            if not os.path.lexists(self.path):
-                os.rename(self.running_path, self.path)
-            os.symlink(os.path.basename(self.path), self.running_path)
+        named_parent = os.path.dirname(self.running_path)
+        if not os.path.lexists(self._parent):
+            with contextlib.suppress(FileNotFoundError, FileExistsError):  # The folder is gone, or this is a repeat.
+                if not os.path.lexists(self.path):
+                    os.chmod(self.running_path, 0o700)  # Only a writable folder can get another parent.
+                    os.rename(self.running_path, self.path)
+                os.symlink(b"../" + os.path.basename(self.path), self.running_path)
+            with contextlib.suppress(FileNotFoundError):
+                os.rename(named_parent, self._parent)
+        with contextlib.suppress(FileExistsError):  # The name is taken again.
+            os.symlink(os.path.basename(self._parent), named_parent)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(leaving)
 
-    def _remove_link_from_name(self) -> None:
+    def _remove_parent(self, running_path: bytes) -> None:
+        """Removes what is left of the path at which the job ran, except what the job has written there."""
+        named_parent, name = os.path.split(running_path)
         with contextlib.suppress(OSError):  # Another copy has the name.
-            if os.readlink(self.running_path) == os.path.basename(self.path):
-                os.unlink(self.running_path)
+            if os.readlink(named_parent) == os.path.basename(self._parent):
+                os.unlink(named_parent)
+        with contextlib.suppress(OSError):
+            os.unlink(self._parent + b"/" + name)
+        with contextlib.suppress(OSError):
+            os.rmdir(self._parent)
+
+    def _written_above(self) -> list[bytes]:
+        names = map(os.fsencode, state_dirs.list_directory(os.fsdecode(self._parent)))
+        return sorted({*names} - {os.path.basename(self.running_path)})
 
     @functools.cached_property
     def _roots(self) -> list[bytes]:
-        work, name = os.path.split(self.running_path)
-        return [self.running_path, os.path.join(os.path.realpath(work), name)]
+        work = os.path.dirname(self.path)
+        return [self.running_path, os.path.realpath(work) + self.running_path.removeprefix(work)]
 
     @property
     def is_filling(self) -> bool:
@@ -236,6 +263,8 @@ class JobFolder:
                     removed=[name for name in survey.removed(kept) if is_fetched(name, wanted)],
                 )
         listing = listing.replace(kept=sorted(kept)[:_MAX_KEPT_NAMES], kept_count=len(kept))
+        outside = self._written_above()
+        listing = listing.replace(above=outside[:_MAX_KEPT_NAMES], above_count=len(outside))
         return listing.replace(files=[entry.row for entry in files], problem=to_encodable(problem)), files
 
     def _lacks(self, name: bytes, wanted: Sequence[bytes]) -> bool:
@@ -246,9 +275,10 @@ class JobFolder:
     def clear(self, saved: Iterable[FileEntry], saved_links: Iterable[bytes], wanted: Sequence[bytes]) -> None:
         """Deletes everything but the job's output that is not saved. `wanted` are the names of `--fetch`."""
         self._give_up_name()
+        running_path = self.running_path  # Its record is about to go.
         if self.is_filling:
             remove_tmpdir(self.path)
-            self._remove_link_from_name()
+            self._remove_parent(running_path)
             os.unlink(self._filling)
             return
         with contextlib.suppress(FileNotFoundError):
@@ -269,7 +299,7 @@ class JobFolder:
                 os.rmdir(self._path(name))
         os.unlink(self._clearing)
         os.rmdir(self.path)
-        self._remove_link_from_name()
+        self._remove_parent(running_path)
 
 
 def _await_later_tick(path: bytes) -> None:
@@ -282,6 +312,10 @@ def _await_later_tick(path: bytes) -> None:
         if (status := os.stat(path)).st_ctime_ns > status.st_mtime_ns:
             return
         time.sleep(0.001)
+
+
+def _nested(name: str) -> str:
+    return f"{name}/{name}"
 
 
 def _try_create_folder(name: str) -> bool:
@@ -299,7 +333,7 @@ def _try_create_folder(name: str) -> bool:
     with os.scandir(os.path.dirname(path)) as entries:
         for link in (entry for entry in entries if "-" not in entry.name and entry.is_symlink()):
             with contextlib.suppress(FileNotFoundError):
-                if os.readlink(link) == name:
+                if os.readlink(link) == _nested(name):
                     os.unlink(link)
     return True
 

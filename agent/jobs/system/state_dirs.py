@@ -32,6 +32,12 @@ def work_directory(key: str) -> str:
     return os.path.join(user_state_directory(), "work", key)
 
 
+def work_directory_after_end(running: str, key: str) -> str:
+    """Returns where the copy with this key is once its job has ended, given the path at which it ran."""
+    parent, name = os.path.split(running)
+    return os.path.join(os.path.dirname(parent) if os.path.basename(parent) == name else parent, key)
+
+
 def work_directory_for_users(key: str) -> str:
     """Tells the user where such a folder is on another node, if that node cannot be asked."""
     return f"~/.local/state/shoal/work/{key}"

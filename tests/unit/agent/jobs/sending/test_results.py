@@ -11,7 +11,9 @@ import sys
 import pytest
 from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.sending import blocks, job_folder, node_side
+from shoal.agent.jobs.sending.disk_use import list_disk_use
 from shoal.agent.jobs.sending.home_side import Fetch, failures_of
+from shoal.agent.jobs.system.state_dirs import work_directory_after_end
 
 from tests.unit.agent.jobs.sending.rig import Copy, read, sent, snapshot, write
 
@@ -181,13 +183,32 @@ def test_the_next_copy_gets_the_same_path_and_the_kept_output_of_the_last_stays(
     second = Copy(spec, names=["a-1"]).send()
     assert (second.folder, read(second.folder)) == (first.folder, {})
     second.fetch()
-    assert (read(first.folder.with_name(first.key)), second.folder.is_symlink()) == ({"kept": ""}, False)
+    assert (read(first.folder.parents[1] / first.key), os.path.lexists(second.folder.parent)) == ({"kept": ""}, False)
 
 
-def test_a_copy_that_was_deleted_by_hand_does_not_take_the_next_one_of_its_name(project):
+@pytest.mark.parametrize("name", ["a-1", "b-1"])
+def test_what_a_job_writes_above_its_copy_is_reported_and_no_other_job_sees_it(project, name):
+    spec = snapshot(project)[0]
+    first = run(Copy(spec, names=["a-1"]).send(), "printf A >../res")
+    other = run(Copy(spec, names=[name]).send(), "test ! -e ../res; touch kept")
+    work = first.folder.parents[1]
+    assert work_directory_after_end(str(first.folder), first.key) == str(work / first.key)
+    assert [use.kind for use in list_disk_use()] == ["store", "copy", "copy"]
+    kept = work / f"{first.key}.parent"
+    assert first.fetch().warnings == [f"written above the job's copy, and kept in beta:{kept}: res"]
+    other.fetch()
+    run(Copy(spec, names=["a-1"]).send(), "test ! -e ../res").fetch()
+    assert read(kept) == {"res": "A"}
+    listed = {(use.kind, use.path, use.ran_as) for use in list_disk_use() if use.kind != "store"}
+    assert listed == {("kept output", str(kept), ""), ("kept output", str(work / other.key), other.folder.name)}
+
+
+@pytest.mark.parametrize("levels", [0, 1])
+def test_a_copy_that_was_deleted_by_hand_does_not_take_the_next_one_of_its_name(project, levels):
     write(project, {"out": "old"})
     spec = snapshot(project, fetch="out")[0]
-    shutil.rmtree((first := Copy(spec, names=["a-1"]).send()).folder)
+    folder = (first := Copy(spec, names=["a-1"]).send()).folder
+    shutil.rmtree(folder.parent if levels else folder)
     second = run(Copy(spec, names=["a-1"]).send(), "printf half >out")
     assert (bool(first.fetch().failure), read(project), read(second.folder)) == (True, {"out": "old"}, {"out": "half"})
 
