@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import socket
 import time
@@ -97,6 +98,8 @@ class EnteringLoop:
             ) from None
         if peer_uid(connection) != os.getuid():
             raise NoPermission(f"on {node}, the job runs as another user than you")
+        if not select.select([connection], [], [], _TIMEOUT_SECONDS)[0]:
+            raise TryAgain(f"the job's keeper on {node} does not answer")
         events.send_message(connection.fileno(), EnterJob())
         for message in from_keeper:
             if isinstance(message, JobSetting):

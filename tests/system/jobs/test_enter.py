@@ -1,11 +1,17 @@
 """`shoal exec --job`, and what `shoal jobs` shows of a job while it runs."""
 
 import json
+import os
 import signal
+import socket
 import sys
 
 import psutil
 import pytest
+from shoal.agent.jobs.keeper.job_socket import EnterJob
+from shoal.agent.jobs.model.keeper_messages import ProcessUse
+from shoal.agent.jobs.system import events
+from shoal.agent.protocol.keeper_socket import keeper_address
 
 WAITING = "until [ -e go ]; do sleep 0.05; done"
 # Ignores SIGTERM, and has a child in another session that does too. Prints both pids.
@@ -86,6 +92,25 @@ def test_shell_in_a_job_has_a_terminal_and_is_hung_up_when_the_job_is_cancelled(
     lab.run(job, command="cancel")
     shell.expect(f"is ending(?s:.*){shell.PROMPT}")
     shell.type("echo code=$?\n", "code=129")
+
+
+@pytest.mark.root
+def test_keeper_tells_another_user_only_the_use_and_survives_visitors_that_leave_at_once(lab, submit):
+    job = submit("--", "sleep", "300")
+    (claim,) = lab.claims()
+    address = keeper_address(claim["node_id"], claim["fence"])
+    for _ in range(20):
+        with socket.socket(socket.AF_UNIX) as hasty:
+            hasty.connect(address)
+    with socket.socket(socket.AF_UNIX) as stranger:
+        os.seteuid(65534)
+        try:
+            stranger.connect(address)
+        finally:
+            os.seteuid(0)
+        events.send_message(stranger.fileno(), EnterJob())
+        assert [type(message) for message in events.read_messages(stranger.fileno())] == [ProcessUse]
+    assert lab.run("--job", job, "--", "true")[0] == 0
 
 
 def test_task_of_an_array_is_named_and_a_group_is_entered_at_rank_0(lab, submit):
