@@ -32,9 +32,8 @@ _MAX_NAMED_HOLDERS = 3
 
 
 async def measure_use(agent: AgentHandle, claims: Sequence[Claim]) -> Mapping[int, Answer]:
-    """Measures the claims' use anew, and returns the further fields of each claim's row, by fencing token."""
-    unknown: Answer = dict.fromkeys(("peak_memory_mb", "cpus_used", "gpu_shortage"))
-    fields: dict[int, Answer] = {claim.fence: {**unknown} for claim in claims}
+    """Measures the claims' use anew, and returns the known ones of `MEASURED_USE_FIELDS`, by fencing token."""
+    fields: dict[int, Answer] = {claim.fence: {} for claim in claims}
     sockets = trio.Semaphore(_MAX_OPEN_SOCKETS)
 
     async def ask_keeper(claim: Claim) -> None:

@@ -28,6 +28,7 @@ SHARED = {
     "REASON": ("why the job is in its state", "all_users listing"),
     "SEEN": ("the age of the node's load figures", "columns placement"),
     "SINCE": ("how long the row's subject has been in its state", "claims columns gpus"),
+    "SIZE": ("how large the row's subject is", "files models"),
     "STATE": ("the subject's state", "all_users claims columns doctor gpu_trial gpus listing models state workers"),
     "TIME": ("the run time", "all_users listing"),
     "USE": ("the GPU's utilisation", "frame gpus"),

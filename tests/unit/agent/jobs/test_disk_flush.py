@@ -67,7 +67,9 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_flush, "_is_on_local_disk", lambda _: node.is_local)
     monkeypatch.setattr(disk_flush, "OTHER_DISKS_SECONDS", PATIENCE)
     monkeypatch.setattr(disk_flush, "_BASELINE_SECONDS", None)
-    launch = CopyLaunch(claim={"claim_id": "c", "node": "n", "fence": 1}, socket="none", handover="")
+    launch = CopyLaunch(
+        claim={"claim_id": "c", "node": "n", "fence": 1}, socket="none", handover="", directory=b"/work"
+    )
     file = CopyStatusFile(str(tmp_path), PrepareCopy(key="a", log=b"a.log", is_local=True, launch=launch))
     file._disk_flush = DiskFlush(str(tmp_path), b"/work", {})
     node = SimpleNamespace(faults={}, flushed=[], file=file, launch=launch, is_local=True, points=points)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.errors import UnknownCall, Unreachable
+from shoal.agent.errors import Unreachable
 from shoal.agent.jobs.lifecycle import loopback_relay, worker_access
 from shoal.agent.jobs.lifecycle.member_addresses import AdmittedAddresses, MemberAddresses
 from shoal.agent.jobs.lifecycle.relayed_connection import reset_connection
@@ -23,19 +23,15 @@ PATIENCE = 30
 class Rig:
     def __init__(self, stack):
         self.stack, self.members, self.said = stack, [MEMBER], []
-        self.networks, self.is_agent_old = [], False
+        self.networks = []
         self.server = self.listen(0)
         self.port = self.server.getsockname()[1]
         self.access = WorkerAccess(SimpleNamespace(call=self.list_members), self.said.append)
 
-    def list_members(self, call, *_):
+    def list_members(self, *_):
         if self.members is None:
             raise Unreachable("the agent is away")
-        if call == "addresses" and self.is_agent_old:
-            raise UnknownCall("there is no such call")
-        if call == "addresses":
-            return {"hosts": self.members, "networks": self.networks}
-        return {"nodes": [{"addr": f"{host}:7931"} for host in self.members]}
+        return {"hosts": self.members, "networks": self.networks}
 
     def listen(self, port):
         server = self.stack.enter_context(socket.create_server(("127.0.0.1", port)))
@@ -139,12 +135,6 @@ def test_container_is_admitted_while_its_network_is_listed(rig):
     rig.networks = []
     rig.assert_reset(STRANGER)
     rig.assert_reset("127.0.2.7")
-
-
-def test_agent_of_an_older_release_supplies_the_gossip_addresses(rig):
-    rig.is_agent_old, rig.members = True, ["127.0.1.9"]
-    rig.pair("127.0.1.9")
-    rig.assert_reset(STRANGER)
 
 
 def test_members_and_the_node_itself_are_admitted_while_the_agent_is_away(rig):

@@ -21,7 +21,7 @@ class Holder:
     def __init__(self, nursery):
         self.box = SimpleNamespace(version=__version__, gpu_owners=())
         self.delay, self.error, self.calls, self.rows, self.lost, self.told = 0.0, None, [], {}, {}, {}
-        claims = SimpleNamespace(report_lost_claim_once=lambda *_: None)
+        claims = SimpleNamespace(announcer=SimpleNamespace(report_lost_claim_once=lambda *_: None))
         agent = SimpleNamespace(node_id="box", record_of=lambda _: self.box, claims=claims)
         self.coordinator, self._nursery = ClaimCoordinator(agent, self._answer, nursery.start_soon), nursery
 

@@ -112,9 +112,7 @@ def test_a_job_that_was_taken_over_keeps_its_id_and_shows_an_idle_gpu():
 
     claims = [row | {"fence": 1, "gpus": [0], "idle_s": 3600 * hours} for hours, row in enumerate(rows, 1)]
     running = [{"id": shown, "state": "running"} for shown in ("17@old", "18@gpu_1", "17")]
-    listing._add_idle_gpu_notes(
-        running, SimpleNamespace(user_job_claims=claims, local_queue=SimpleNamespace(node_id="h"))
-    )
+    listing._add_gpu_notes(running, SimpleNamespace(user_job_claims=claims, local_queue=SimpleNamespace(node_id="h")))
     assert [row["idle"] for row in running] == ["17_4: GPU idle for 2h", "GPU idle for 3h", "17_1: GPU idle for 4h"]
 
 
