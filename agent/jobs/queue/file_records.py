@@ -159,8 +159,9 @@ class FileRecords:
             return
         with self._locks.setdefault(task.job, threading.Lock()):
             record = self._read_results(task)
-            saved = record.get("saved", {}) | {name: name for name in saver.changed}
-            digests = {name: digest for name, digest in record.get("digests", {}).items() if name not in saver.changed}
+            outdated = saver.outdated_names()
+            saved = record.get("saved", {}) | {name: name for name in outdated}
+            digests = {name: digest for name, digest in record.get("digests", {}).items() if name not in outdated}
             self._write(task.job, f"{task.task}{_FETCHED_SUFFIX}", saved=saved, digests=digests | saver.digests)
 
     def copies_with_records(self) -> Iterator[tuple[str, int]]:

@@ -87,6 +87,13 @@ class ResultSaver:
         self.spared: list[bytes] = []
         """The deleted folders that stay, because home has more in them."""
 
+    def outdated_names(self) -> set[bytes]:
+        """Returns `changed`, and all that was received inside a folder that has become a file or a link."""
+        tree = self._received.tree
+        replaced = self.changed.intersection(tree.folders).difference(self._folder_paths)
+        received = (*tree.files, *tree.links, *tree.folders) if replaced else ()
+        return self.changed | {name for name in received if not replaced.isdisjoint(lineage(name))}
+
     def save_folder(self, name: bytes, mode: int) -> None:
         self._accept(name)
         self._folder_modes[name] = mode

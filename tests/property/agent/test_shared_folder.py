@@ -166,7 +166,9 @@ def history(tmp_path, monkeypatch, seed):
     return History(project, seed)
 
 
-SEEDS = [*range(40), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(40, 300))]
+# In seeds 166 and 175, one attempt replaces a folder with a file or a link, and another makes it a folder again.
+QUICK_SEEDS = (*range(40), 166, 175)
+SEEDS = [seed if seed in QUICK_SEEDS else pytest.param(seed, marks=pytest.mark.long) for seed in range(300)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
