@@ -107,7 +107,7 @@ METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_api_incidents_total",
         kind=MetricKind.COUNTER,
-        help="Refused, evicted, stalled or slow clients, resyncs of watches, and late calls from other nodes.",
+        help="Refused, dropped, stalled or slow clients, resyncs of watches, and late calls from other nodes.",
         labels=("incident",),
         read=_read_incident_counts,
     ),

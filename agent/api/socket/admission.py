@@ -29,23 +29,23 @@ OTHER_DESCRIPTORS = 256
 # descriptors is tolerable, because the server then just pauses accepting connections.
 MIN_CONNECTION_LIMIT = 64
 # Grace period in seconds for new connections. If all connection slots are taken when an administrator connects, another
-# connection is evicted. Connections younger than this are spared if possible, because they may be in the middle of a
+# connection is dropped. Connections younger than this are spared if possible, because they may be in the middle of a
 # call.
-MIN_EVICTION_AGE_SECONDS = 1.0
+MIN_DROP_AGE_SECONDS = 1.0
 
 
 @attrs.define(eq=False)
 class AdmittedClient:
     """One accepted client connection.
 
-    Cancelling `scope` closes the connection. `since` is the time of admission on trio's clock. `is_evicted` is True if
+    Cancelling `scope` closes the connection. `since` is the time of admission on trio's clock. `is_dropped` is True if
     the connection was closed to make room for an administrator.
     """
 
     uid: int
     since: float
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    is_evicted: bool = False
+    is_dropped: bool = False
 
 
 class ConnectionLimiter:
@@ -76,9 +76,9 @@ class ConnectionLimiter:
         if not has_slot:
             if not is_admin:
                 return None
-            victim = self._choose_client_to_evict(now)
+            victim = self._choose_client_to_drop(now)
             self._remove_client(victim)
-            victim.is_evicted = True
+            victim.is_dropped = True
             victim.scope.cancel()
             self._shares.try_allocate(caller.uid, overdraft=RESERVED)
         client = AdmittedClient(caller.uid, now)
@@ -87,19 +87,19 @@ class ConnectionLimiter:
         return client
 
     def release_slot(self, client: AdmittedClient) -> None:
-        """Stops counting a closed connection against the limits. Does nothing if the connection was evicted earlier."""
+        """Stops counting a closed connection against the limits. Does nothing if the connection was dropped earlier."""
         if client in self._admitted.get(client.uid, ()):
             self._remove_client(client)
 
-    def _choose_client_to_evict(self, now: float) -> AdmittedClient:
+    def _choose_client_to_drop(self, now: float) -> AdmittedClient:
         """Chooses one connection of the user who has the most connections, to be closed for an administrator.
 
         Old connections tend to be connection pools and watch streams, and brand-new ones may be in the middle of a
-        call. So the choice is the youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old. If all are
+        call. So the choice is the youngest connection that is at least `MIN_DROP_AGE_SECONDS` old. If all are
         younger than that, the choice is the oldest.
         """
         clients = max(self._admitted.values(), key=len)
-        settled = (client for client in reversed(clients) if now - client.since >= MIN_EVICTION_AGE_SECONDS)
+        settled = (client for client in reversed(clients) if now - client.since >= MIN_DROP_AGE_SECONDS)
         return next(settled, next(iter(clients)))
 
     def _remove_client(self, client: AdmittedClient) -> None:

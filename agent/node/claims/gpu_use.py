@@ -19,7 +19,7 @@ import attrs
 from ....capabilities.gpu_check import GpuUser
 from ..gpus import GpuDevice
 from .claim import Claim
-from .gpu_attribution import ProcessOwners, allowed_gpu_memory_mb, put_and_evict_oldest, total_memory_mb
+from .gpu_attribution import ProcessOwners, allowed_gpu_memory_mb, put_and_drop_oldest, total_memory_mb
 from .gpu_idleness import IDLE_BELOW_PERCENT
 
 # A sample stands for the time since the last one, but for no more seconds than this, as after a restart of the agent.
@@ -108,7 +108,7 @@ class GpuUseMeter:
             use = self._use_by_fence.get(fence) or ClaimGpuUse(
                 sampled_at=now if claim.granted_at is None else claim.granted_at
             )
-            put_and_evict_oldest(self._use_by_fence, fence, use)
+            put_and_drop_oldest(self._use_by_fence, fence, use)
             use.record_utilisation([_utilisation(claim, device, owners) for device, owners in gpus], now)
             use.overuse_mb = max(_overuse_mb(claim, device, owners) for device, owners in gpus)
             if use.overuse_mb and not use.peak_overuse_mb:

@@ -294,7 +294,7 @@ async def test_a_backlog_drains_by_several_connections_in_each_turn_of_the_loop(
     assert len(served.asked) == count
 
 
-async def test_a_backlog_stays_within_the_slots_and_evicts_at_most_one_unfinished_request_a_turn(served, backlog):
+async def test_a_backlog_stays_within_the_slots_and_drops_at_most_one_unfinished_request_a_turn(served, backlog):
     turns = MAX_CONNECTIONS // 4
     backlog(MAX_CONNECTIONS * 3 // 2, b"\1")
     for _ in range(turns):

@@ -114,7 +114,7 @@ def test_a_joining_node_becomes_a_member_only_after_it_acks_a_ping_over_udp_or_t
 
 
 @pytest.mark.parametrize("padding", [10, 60_000])
-def test_flood_of_unverified_tcp_messages_does_not_evict_another_hosts_pending_message(kit, node, say_left, padding):
+def test_flood_of_unverified_tcp_messages_does_not_push_out_another_hosts_pending_message(kit, node, say_left, padding):
     ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(7), 7, source=7), Ping)
     for number in range(1, 301):
         stranger = SenderStatus(number.to_bytes(16, "big"), 1, 0)

@@ -43,7 +43,7 @@ def test_an_administrator_can_connect_when_others_use_all_connections():
     for uid in range(1, 200):
         admitted(connections, Caller(uid, frozenset(), Level.READ), 100)
     assert len(admitted(connections, ROOT, 10)) == 10
-    assert not any(seat.is_evicted for seats in connections._admitted.values() for seat in seats)
+    assert not any(seat.is_dropped for seats in connections._admitted.values() for seat in seats)
 
 
 def test_when_reserved_slots_are_full_the_user_with_the_most_connections_loses_one():
@@ -52,13 +52,13 @@ def test_when_reserved_slots_are_full_the_user_with_the_most_connections_loses_o
     own = admitted(connections, ROOT, 50 + RESERVED, at=1.0)
     fresh = admitted(connections, ROOT, 1, at=1.5)
     assert len(fresh) == 1
-    assert [seat.is_evicted for seat in own] == [True] + [False] * (len(own) - 1), (
+    assert [seat.is_dropped for seat in own] == [True] + [False] * (len(own) - 1), (
         "all connections are new, so the oldest is closed"
     )
     later = admitted(connections, ROOT, 1, at=9.0)
-    assert fresh[0].is_evicted, "the youngest connection that is older than a second is closed"
-    assert not later[0].is_evicted
-    assert not any(seat.is_evicted for seat in kept)
+    assert fresh[0].is_dropped, "the youngest connection that is older than a second is closed"
+    assert not later[0].is_dropped
+    assert not any(seat.is_dropped for seat in kept)
     assert connections.connection_count == 100 + RESERVED
     for seat in (*own, *fresh, *later, *kept):
         connections.release_slot(seat)
