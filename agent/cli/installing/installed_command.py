@@ -62,6 +62,8 @@ class InstalledCommand(PlainValue):
     """True until the command has worked for the first time."""
     has_strict_flags: bool = False
     """False if 0.17.0 or an earlier release installed the command. `current_arguments` keeps what its flags meant."""
+    has_sold_sizes: bool = False
+    """False if 0.19.0 or an earlier release installed the command. `earlier_sizes` keeps the cards that it takes."""
 
 
 class CommandStack(PlainValue):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...errors import BadArgument
 from ..keeper.started_script import with_started_script
+from ..model.earlier_sizes import with_earlier_sizes
 from ..model.hidden_scripts import original_path
 from ..model.plain import PlainValue
 from ..model.spec import IN_PLACE_VARIABLE
@@ -70,6 +71,10 @@ def build_submission(
     script = find_job_script(options)
     if script:
         options = script.apply_directives(options)
+    if options.has_earlier_sizes:
+        earlier = with_earlier_sizes({"requirement": options.require, "gpu_memory": options.gpu_memory})
+        options = options.replace(require=earlier["requirement"], gpu_memory=earlier["gpu_memory"])
+    if script:
         options = script.apply_constraint(agent, options)
         options = script.apply_nodelist_and_exclude(agent, options)
         options = script.apply_gpu_type(agent, options)

@@ -1,0 +1,52 @@
+"""Keeps the meaning of GPU sizes in jobs and services that 0.19.0 or an earlier release stored. No I/O.
+
+There, `48G` took a card whose memory rounds up to 48 GiB. Now it takes any card that is sold as 48 GB, such as an L40S
+with 45 GiB, on which the stored work may run out of memory. This module works on the text, because the job queue is too
+light to load the parser of requirements.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+_MIB_PER_GIB = 1024
+_SIZE = r"(?P<gib>[2-9]|[1-9][0-9]{1,2})\s?[Gg]"
+_QUOTED = r""" "(?:[^"\\]|\\.)*" | (?<!\w) '(?:[^'\\]|\\.)*' """
+_TOKEN = re.compile(
+    rf"""
+    (?<![\w./-]) (?P<key> gpu_vram_mb | gpu_vram_max_mb | gpu_memory_mb | vram_mb | memory_mb )
+        (?: \s* (?: >= | < ) | (?P<range> \s* ==? | \s ) )
+        \s* (?P<typed> (?P<quote> ["']? ) {_SIZE} (?P=quote) ) (?(range) (?= \s* \.\. ) | (?! \w ) )
+    | {_QUOTED}
+    | (?P<bracket> [][] )
+    """,
+    re.VERBOSE,
+)
+
+
+def with_earlier_sizes(request: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns these arguments of `reserve`, spelled so that they take the cards that they took in 0.19.0."""
+    respelled = dict(request)
+    if size := re.fullmatch(_SIZE, "".join(str(request.get("gpu_memory")).split())):
+        respelled["gpu_memory"] = f"{size['gib']}.0G"
+    if isinstance(requirement := request.get("requirement"), str):
+        respelled["requirement"] = _with_bounds_in_mib(requirement)
+    return respelled
+
+
+def _with_bounds_in_mib(requirement: str) -> str:
+    """Replaces the size in `>=48G`, `<48G` and `48G..80G` by the fewest MiB that round up to it."""
+    is_in_device = False
+
+    def respell(token: re.Match[str]) -> str:
+        nonlocal is_in_device
+        if token["bracket"]:
+            is_in_device = token["bracket"] == "["
+        # Outside a term such as `gpu[vram_mb>=48G]`, a key without the prefix is a label of the user's.
+        if not token["key"] or token["key"].startswith("gpu_") == is_in_device:
+            return token[0]
+        return token[0].removesuffix(token["typed"]) + str((int(token["gib"]) - 1) * _MIB_PER_GIB + 1)
+
+    return _TOKEN.sub(respell, requirement)
