@@ -7,12 +7,12 @@ the claim, and marks it in the field `eviction` with what becomes of the work.
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-EVICTED = "was evicted"
-"""The start of the reason for every eviction."""
-EVICTED_FROM_NODE = f"{EVICTED} from "
-"""The start of the reason if a job is evicted. Processes of 0.19.0 lack the field, and recognise this text instead."""
+# How the reason begins if a job, or an on-demand worker, is evicted. Processes of 0.19.0 lack the field, and recognise
+# these texts instead.
+EVICTED_FROM_NODE, EVICTED_FOR_WAITER = "was evicted from ", "was evicted for "
 
 # The values of a claim's field `eviction`. A task waits again without spending a retry, a task is lost, or an
 # on-demand worker is started again by its next request.
@@ -49,6 +49,19 @@ class Cancellation(NamedTuple):
 
     reason: str = ""
     eviction: str = ""
+
+    @classmethod
+    def from_answer(cls, answer: Mapping[str, Any]) -> Cancellation:
+        """Reads a node's answer to the call `claims` for one claim id."""
+        reason = answer.get("stop") or ""
+        return cls(reason, answer.get("eviction") or _eviction_of_release_0_19(reason))
+
+
+def _eviction_of_release_0_19(reason: str) -> str:
+    """Returns the field for a claim that 0.19.0 has cancelled. It evicts only for a drain, or an on-demand worker."""
+    if reason.startswith(EVICTED_FROM_NODE):
+        return LOSE
+    return UNLOAD if reason.startswith(EVICTED_FOR_WAITER) else ""
 
 
 def format_eviction_reason(node: str, caller: str, drain_reason: str = "") -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...errors import TryAgain
-from ...protocol.evictions import EVICTED_FROM_NODE, LOSE, REQUEUE, Cancellation
+from ...protocol.evictions import LOSE, REQUEUE, Cancellation
 from .keeper_messages import LOST, CopyEnded, exit_report_for_error
 
 
@@ -14,10 +14,8 @@ def with_cancel_reason(end: CopyEnded, stop: Cancellation) -> CopyEnded:
     the task waits again at no cost.
     """
     reason = stop.reason.removeprefix("was ")
-    # An agent of 0.19.0 evicts only for a drain, and says so only in the text.
-    eviction = stop.eviction or (LOSE if stop.reason.startswith(EVICTED_FROM_NODE) else "")
-    if eviction not in (REQUEUE, LOSE):
+    if stop.eviction not in (REQUEUE, LOSE):
         return end.replace(reason=reason)
     lost = exit_report_for_error(TryAgain(reason))
     has_started = end.wall_ms is not None
-    return end.replace(cause=LOST, code=lost.code, problem=lost.problem, skip=not has_started, eviction=eviction)
+    return end.replace(cause=LOST, code=lost.code, problem=lost.problem, skip=not has_started, eviction=stop.eviction)

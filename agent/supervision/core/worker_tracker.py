@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...protocol.evictions import EVICTED
+from ...protocol.evictions import Cancellation
 from ...protocol.worker_labels import ADVICE, MISTAKE, REVISION
 from .events import ActionOutbox, SupervisorEvent, describe_worker, failure_event
 from .node_failures import NodeFailureTracker
@@ -58,8 +58,8 @@ class WorkerTracker:
             vanished = self.observed_workers.pop((node_id, instance))
             self._vanished_incarnations.append(_incarnation_key(vanished.worker))
             unavailability = view.unavailable_nodes.get(node_id)
-            stop_reason = view.stop_reasons.get(instance, "")
-            self._handle_vanished_worker(vanished, unavailability, stop_reason, now)
+            cancellation = view.cancellations.get(instance, Cancellation())
+            self._handle_vanished_worker(vanished, unavailability, cancellation, now)
 
         for key, worker in listed.items():
             if key not in self.observed_workers:
@@ -124,12 +124,16 @@ class WorkerTracker:
             self._on_demand.reset_backoff()
 
     def _handle_vanished_worker(
-        self, observed: ObservedWorker, unavailability: NodeUnavailability | None, stop_reason: str, now: float
+        self,
+        observed: ObservedWorker,
+        unavailability: NodeUnavailability | None,
+        cancellation: Cancellation,
+        now: float,
     ) -> None:
         """Works out why a worker is no longer listed, logs that, and records a failure if it was one.
 
-        `unavailability` is set if the worker's node is down or draining. `stop_reason` is set if the node has stopped
-        an on-demand worker on purpose, for example because the worker was idle.
+        `unavailability` is set if the worker's node is down or draining. `cancellation` has a reason if the node has
+        stopped an on-demand worker on purpose, for example because the worker was idle.
         """
         self._starter.reset_search_timers()
         was_told_to_stop = observed.stop_sent_at is not None
@@ -142,12 +146,12 @@ class WorkerTracker:
         worker = observed.worker
         if unavailability:
             self._report_worker_lost_with_node(worker, unavailability)
-        elif self._is_misconfigured_on_demand_worker(observed, stop_reason):
+        elif self._is_misconfigured_on_demand_worker(observed, cancellation):
             self._outbox.add(failure_event(f"{describe_worker(worker)} {observed.logged_advice}"))
             self.record_failure_before_stable(worker.node_id, observed.revision, now)
-        elif stop_reason:
-            self._outbox.log(f"{describe_worker(worker)} {stop_reason}")
-            self._on_demand.record_why_node_stopped_worker(observed, stop_reason)
+        elif cancellation.reason:
+            self._outbox.log(f"{describe_worker(worker)} {cancellation.reason}")
+            self._on_demand.record_why_node_stopped_worker(observed, cancellation.reason)
             self._record_success(observed, now)
         else:
             self._handle_exited_worker(observed, now)
@@ -161,12 +165,12 @@ class WorkerTracker:
         else:
             self._outbox.add(failure_event(text))
 
-    def _is_misconfigured_on_demand_worker(self, observed: ObservedWorker, stop_reason: str) -> bool:
+    def _is_misconfigured_on_demand_worker(self, observed: ObservedWorker, cancellation: Cancellation) -> bool:
         """Returns True if a vanished, up-to-date on-demand worker was misconfigured, for example with a wrong port."""
         labels = observed.worker.labels
         # An eviction also shows a misconfiguration, because a node evicts a loading worker for no other reason. The
         # eviction may be known before gossip delivers the worker's label `MISTAKE`.
-        was_evicted_while_loading = ADVICE in labels and stop_reason.startswith(EVICTED)
+        was_evicted_while_loading = ADVICE in labels and bool(cancellation.eviction)
         is_misconfigured = MISTAKE in labels or was_evicted_while_loading
         return self._on_demand.is_on_demand and is_misconfigured and not self._role.should_replace(observed.revision)
 

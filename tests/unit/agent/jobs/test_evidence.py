@@ -320,9 +320,8 @@ def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, e
 
 
 def evicted(eviction):
-    return with_cancel_reason(
-        CopyEnded(code=143, cause="cancelled", wall_ms=5), Cancellation("was evicted from a", eviction)
-    )
+    stop = Cancellation.from_answer({"stop": "was evicted from a", "eviction": eviction})
+    return with_cancel_reason(CopyEnded(code=143, cause="cancelled", wall_ms=5), stop)
 
 
 @pytest.mark.parametrize(

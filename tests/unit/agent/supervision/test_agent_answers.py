@@ -39,6 +39,24 @@ def test_supervisor_detects_that_its_agent_is_cut_off_from_the_cluster():
     assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_node_id == "a"
 
 
+@pytest.mark.parametrize(
+    ("answer", "eviction"),
+    [
+        ({"stop": "made way for chat of ann", "eviction": "unload"}, "unload"),
+        ({"stop": "was evicted from a by ann@desk", "eviction": "requeue"}, "requeue"),
+        ({"stop": "was cancelled by ann@desk", "eviction": ""}, ""),
+        # A node of 0.19.0 sends only the text.
+        ({"stop": "was evicted for chat of ann"}, "unload"),
+        ({"stop": "was evicted from a by root@a: kernel update"}, "lose"),
+        ({"stop": "was stopped after 10m without a request"}, ""),
+        ({"stop": ""}, ""),
+    ],
+)
+def test_supervisor_learns_of_an_eviction_from_the_field_or_from_an_older_nodes_text(answer, eviction):
+    observer = ServiceObserver(Mock(call=Mock(return_value=answer)), "w")
+    assert observer.fetch_cancellation(ANNS) == (answer["stop"], eviction)
+
+
 def room_among(*ways, gpus_taken=0):
     eligible = [{"node_id": way, "name": way, "way": way} for way in ways]
     shoal = Mock(call=Mock(return_value={"explanation": {"eligible": eligible}, "nodes": [{"gpus_taken": gpus_taken}]}))

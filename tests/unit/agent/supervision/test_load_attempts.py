@@ -1,6 +1,7 @@
 """Where the supervisor of an on-demand model tries it after a failed load."""
 
 import pytest
+from shoal.agent.protocol.evictions import UNLOAD, Cancellation
 from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, FreeNodes
 from shoal.placement.models.load import Speed
 from supervision_scene import Scene, worker
@@ -48,7 +49,7 @@ class Lab(Scene):
             tried += node.upper() if alone else node
             if tried[-1] in loads_on:
                 self.show(worker(f"{node}{start.number}", **alone))
-                self.demand = {"stop_reasons": {f"{node}{start.number}": "was evicted"}}
+                self.demand = {"cancellations": {f"{node}{start.number}": Cancellation("was evicted", UNLOAD)}}
                 self.show()
                 return tried
             stays = node in self.shared and not alone
@@ -163,7 +164,7 @@ def test_late_failure_of_an_earlier_launch_does_not_affect_the_next_worker():
 @pytest.mark.parametrize("is_result_first", [True, False])
 def test_misconfigured_command_counts_as_one_failure_and_is_not_retried_on_another_node(is_result_first):
     scene = loading(mistake="loopback", advice="listens only on loopback")
-    scene.demand["stop_reasons"] = {"a1": "was evicted"}
+    scene.demand["cancellations"] = {"a1": Cancellation("was evicted", UNLOAD)}
     if not is_result_first:
         scene.show()
     scene.fail(1, node_id="a")
@@ -171,9 +172,12 @@ def test_misconfigured_command_counts_as_one_failure_and_is_not_retried_on_anoth
     assert scene.label("shoal.phase_text") == "its load has failed, so it backs off for 10s"
 
 
-@pytest.mark.parametrize(("stop", "is_failure"), [("was evicted for chat of ann", True), ("was cancelled", False)])
+@pytest.mark.parametrize(
+    ("stop", "is_failure"),
+    [(Cancellation("made way for chat of ann", UNLOAD), True), (Cancellation("was cancelled"), False)],
+)
 def test_eviction_of_a_misconfigured_worker_counts_as_a_failed_model_load(stop, is_failure):
     scene = loading(advice="listens only on loopback")
-    scene.demand["stop_reasons"] = {"a1": stop}
+    scene.demand["cancellations"] = {"a1": stop}
     scene.show()
     assert (scene.label("shoal.phase") == "failed") is is_failure
