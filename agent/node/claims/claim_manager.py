@@ -291,7 +291,9 @@ class ClaimManager:
         else:
             # Mark the claim as cancelled before releasing it. Otherwise, a worker that runs under the claim would be
             # recorded as having failed.
-            self.ledger.cancel(claim, self.now(), rule=rule)
+            cancelled = self.ledger.cancel(claim, self.now(), rule=rule)
+            if claim.eviction:  # The keeper must not be told of that eviction, or the task would wait again.
+                self.outcomes.record_cancellation(cancelled, reason)
             await self.release(claim.claim_id, reason)
             self.announcer.notify_requesting_node(claim.holder, claim.claim_id)
 

@@ -52,7 +52,7 @@ class ClaimOutcomes:
         self.lost_gpu_seconds[rule] += lost_gpu_s
 
     def record_cancellation(self, claim: Claim, reason: str) -> None:
-        """Records that a claim was cancelled with a grace period."""
+        """Records that a claim was cancelled with a grace period, or during that of an eviction."""
         log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
         self._cancellations.append((claim.claim_id, Cancellation(reason, claim.eviction)))
 

@@ -12,6 +12,7 @@ from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
+from shoal.agent.protocol.evictions import EvictionRule
 from shoal.placement import Demand
 from structlog.testing import capture_logs
 
@@ -370,3 +371,22 @@ async def test_fencing_tokens_keep_increasing_after_a_power_loss(tmp_path, times
     state.file_path("claims").write_bytes(older if left == "an older file" else b"")
     assert (await SingleClaims(state, times.clock("boot 2"), machine).one(asked("c"))).fence > last.fence
     state.close()
+
+
+async def job_without_grace(claims):
+    await claims.one(asked(handover="secret", grace_s=0.0))
+    claims.adopt("a", "secret", 0)
+    return claims.ledger.get("a")
+
+
+@pytest.mark.parametrize("rule", list(EvictionRule))
+async def test_keeper_of_a_job_without_grace_can_learn_of_its_eviction(claims, rule):
+    await claims.cancel(await job_without_grace(claims), "was evicted", rule)
+    assert claims.ledger.get("a").is_cancelled
+    assert claims.outcomes.cancellation_of("a") == ("was evicted", rule.outcome)
+
+
+async def test_cancellation_of_an_evicted_job_without_grace_is_final(claims):
+    await claims.cancel(await job_without_grace(claims), "was evicted", EvictionRule.PREEMPTIBLE)
+    await claims.cancel(claims.ledger.get("a"), "was cancelled by root@box")
+    assert claims.outcomes.cancellation_of("a") == ("was cancelled by root@box", "")
