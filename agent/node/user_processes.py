@@ -43,7 +43,7 @@ class UserProcess(NamedTuple):
 
 
 class UserProcesses:
-    """The latest report of each queue and proxy. Those of queues are also stored in the state directory."""
+    """The latest report of each queue, proxy and job's results. Those of queues are also stored on disk."""
 
     def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
         self._state = state
@@ -72,10 +72,7 @@ class UserProcesses:
         reports = {(process.uid, process.key): process for process in self.current()}
         was_known = reports.pop((report.uid, report.key), None) is not None
         if not is_over:
-            alike = (each for each in reports.values() if (each.kind == RESULTS) == (report.kind == RESULTS))
-            if sum(each.uid == report.uid for each in alike) >= MAX_PER_USER:
-                what = "results" if report.kind == RESULTS else "queues and proxies"
-                raise Refused(f"this node already lists {MAX_PER_USER} {what} of yours")
+            self._make_room(reports, report)
             reports[report.uid, report.key] = report
         self._reports = reports
 
@@ -85,6 +82,19 @@ class UserProcesses:
             async with self._saving:
                 queues = [process._asdict() for process in self.current() if process.kind == QUEUE]
                 await write_in_thread(self._state.save_or_queue, _FILE_NAME, queues)
+
+    def _make_room(self, reports: dict[tuple[int, str], UserProcess], report: UserProcess) -> None:
+        """Makes sure that `reports` can take one more of this user, or raises Refused. Results are counted apart."""
+        is_results = report.kind == RESULTS
+        alike = [each for each in reports.values() if each.uid == report.uid and (each.kind == RESULTS) == is_results]
+        if len(alike) < MAX_PER_USER:
+            return
+        # Stalled results are listed for weeks. They must not keep out those for which a drain has to wait.
+        stalest = min(alike, key=lambda each: each.reported_at)
+        if not (is_results and self.has_stopped(stalest)):
+            what = "results" if is_results else "queues and proxies"
+            raise Refused(f"this node already lists {MAX_PER_USER} {what} of yours")
+        del reports[stalest.uid, stalest.key]
 
 
 def _decode_queues(rows: Any) -> list[UserProcess]:

@@ -82,3 +82,18 @@ async def test_results_without_progress_stay_listed_as_stopped_and_do_not_crowd_
     await node.report("results", "1")
     listed = node.stopped_after(0)
     assert ("0" in listed, listed["1"], listed["2"], "queue" in listed) == (False, False, True, True)
+
+
+async def test_stalled_results_make_way_for_those_that_a_drain_must_wait_for(node):
+    await node.report("results", "of another user", uid=1001)
+    for number in range(MAX_PER_USER):
+        await node.report("results", str(number))
+    with pytest.raises(Refused, match="already lists"):
+        await node.report("results", "new")
+    node.now += SILENT_SECONDS
+    await node.report("results", "0")
+    await node.report("results", "new")
+    has_stopped = node.stopped_after(0)
+    assert (has_stopped["new"], has_stopped["0"], has_stopped["of another user"]) == (False, False, True)
+    assert "1" not in has_stopped
+    assert len(has_stopped) == MAX_PER_USER + 1
