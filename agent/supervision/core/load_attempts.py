@@ -19,9 +19,9 @@ there. So the caller searches for `best_attempt`, passes the result to `handle_s
         |                                                |
         +--no node fits--> skipped <--no node fits any more, or a job has blocked its start
 
-An unsearched attempt counts as fast, so a CPU is chosen only when all GPUs are ruled out. Unlike a neighbour, a batch
-job is never evicted, so an attempt is skipped after 10 s behind a job, unless it has `waits_behind_jobs`. While no node
-has failed, the attempt on all nodes is never skipped, so the request then simply waits.
+An unsearched attempt counts as fast, so a CPU is chosen only when all GPUs are ruled out. Unlike neighbours, most batch
+jobs are never evicted, so an attempt is skipped after 10 s behind such a job, unless it has `waits_behind_jobs`. While
+no node has failed, the attempt on all nodes is never skipped, so the request then simply waits.
 
 Two rules protect the neighbours from a model that cannot load:
 
