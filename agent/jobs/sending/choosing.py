@@ -12,6 +12,7 @@ from ....capabilities.support.phrases import format_mb
 from ...errors import UsageError
 from ..system import state_dirs
 from .blocks import FileEntry
+from .databases import logs_of
 from .generated import BYTECODE_FOLDER, environment_entries
 from .git_rules import ignored_by_git
 from .home_folder import HomeFolder, is_folder, status_at
@@ -113,10 +114,15 @@ class Selection:
                 raise UsageError(f"--send has more than {MAX_FILES} files", hint="pack the data into an archive")
 
     def _walk(self, name: bytes, status: os.stat_result, *, skips_unreadable: bool = False) -> Iterator[_Found]:
-        """Yields a name that the user has given, and what is in it, whatever git ignores."""
+        """Yields a name that the user has given, and what belongs to it, whatever git ignores."""
         yield name, status
         if stat.S_ISDIR(status.st_mode):
             yield from self._walk_folder(name, None, skips_unreadable=skips_unreadable)
+        elif stat.S_ISREG(status.st_mode):
+            for log in logs_of(name):
+                with contextlib.suppress(OSError):  # Most files have none, and the name may even be too long.
+                    if stat.S_ISREG((status := os.lstat(self._home.path(log))).st_mode):
+                        yield log, status
 
     def _walk_folder(
         self, top: bytes, ignored: set[bytes] | None, *, skips_unreadable: bool = False

@@ -16,5 +16,10 @@ def database_of(name: bytes) -> bytes:
     return _SUFFIX.sub(b"", name)
 
 
+def logs_of(database: bytes) -> list[bytes]:
+    """Returns the names of a database's other files. They travel with it, also if the user names only the database."""
+    return [database + suffix for suffix in _SUFFIXES]
+
+
 def files_of_database(database: bytes) -> list[bytes]:
-    return [database, *(database + suffix for suffix in _SUFFIXES)]
+    return [database, *logs_of(database)]

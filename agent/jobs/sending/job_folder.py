@@ -36,6 +36,7 @@ from ..model.spec import CopyLaunch, FileSet, Variables
 from ..system import state_dirs
 from .blocks import Block, BlockStream, FileEntry
 from .choosing import MAX_FILES
+from .databases import logs_of
 from .manifest import Manifest, Tree, folder_mode_in_copy
 from .paths import follow, is_fetched, is_within, lineage, parent_of, relative_target, relocate, strip_root
 from .secrets import holds_secret
@@ -221,7 +222,7 @@ class JobFolder:
     def list_results(self, wanted: Sequence[bytes], *, lists_all_kinds: bool) -> tuple[ResultListing, list[FileEntry]]:
         """Lists the changes under the `wanted` names, and the job's other output. Also returns the files' entries.
 
-        Without `lists_all_kinds`, only regular files are results.
+        Without `lists_all_kinds`, only the regular files under those names are results.
         """
         self._give_up_name()
         survey = Survey(self.path, self._sent, wanted)
@@ -231,8 +232,14 @@ class JobFolder:
         unreadable = [
             name for name in kept if is_fetched(name, wanted) or any(is_within(each, [name]) for each in wanted)
         ]
+        databases = (name for name in wanted if lists_all_kinds and os.path.isfile(self._path(name)))
+        logs = {log for database in databases for log in logs_of(database)}
+
+        def is_covered(name: bytes) -> bool:
+            return name in logs or is_fetched(name, wanted)
+
         for name, status in sorted(survey.output.items()):
-            is_wanted = is_fetched(name, wanted) and (name in wanted or not holds_secret(self._path(name)))
+            is_wanted = is_covered(name) and (name in wanted or not holds_secret(self._path(name)))
             if is_wanted and stat.S_ISLNK(status.st_mode) and lists_all_kinds and self._follow(name) is not None:
                 links.append((name, self._relative_target(name)))
             elif is_wanted and stat.S_ISREG(status.st_mode) and os.access(self._path(name), os.R_OK):
@@ -260,7 +267,7 @@ class JobFolder:
                     links=links,
                     folders=folders,
                     modes=modes,
-                    removed=[name for name in survey.removed(kept) if is_fetched(name, wanted)],
+                    removed=[*filter(is_covered, survey.removed(kept))],
                 )
         listing = listing.replace(kept=sorted(kept)[:_MAX_KEPT_NAMES], kept_count=len(kept))
         outside = self._written_above()
@@ -287,6 +294,10 @@ class JobFolder:
         output = survey.output
         files = (entry.name for entry in saved if entry.name in output and entry.matches(output[entry.name]))
         links = (name for name in saved_links if name in output and stat.S_ISLNK(output[name].st_mode))
+        for name, status in survey.folders.items():
+            if not status.st_mode & stat.S_IWUSR:  # The job has made it read-only.
+                with contextlib.suppress(OSError):
+                    os.chmod(self._path(name), stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
         with _opened_folder(self.path) as top:
             for name in (*survey.unchanged, *files, *links, *survey.generated):
                 try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
+import hashlib
 import itertools
 import os
 import stat
@@ -39,14 +40,6 @@ class Received:
     def tree(self) -> Tree:
         return Tree(self._manifests)
 
-    def is_from_submission(self, name: bytes) -> bool:
-        """Returns True if the user's folder had a file of this name when the job was submitted."""
-        return name in self._submitted_names
-
-    @functools.cached_property
-    def _submitted_names(self) -> set[bytes]:
-        return {entry.name for entry in self.tree.layers[0]}
-
     def is_unchanged(self, home: HomeFolder, name: bytes, status: os.stat_result) -> bool:
         """Returns True if the file or link with this status at home is what was received. Raises OSError."""
         if stat.S_ISLNK(status.st_mode):
@@ -65,6 +58,15 @@ class Received:
         with contextlib.suppress(OSError, IndexError), open(open_to_read(path), "rb") as file:
             return all(file.read(len(part)) == part for part in self.contents(name)) and not file.read(1)
         return False
+
+    def digest(self, name: bytes) -> bytes | None:
+        """Returns the SHA-256 of a received file, or None if its blocks are lost."""
+        digest = hashlib.sha256()
+        with contextlib.suppress(OSError, IndexError):
+            for part in self.contents(name):
+                digest.update(part)
+            return digest.digest()
+        return None
 
     @functools.cached_property
     def _positions(self) -> dict[bytes, tuple[int, int]]:

@@ -76,7 +76,7 @@ class ResultSaver:
         self.own_digests: Mapping[bytes, bytes] | None = None
         """The `digests` of the task's earlier attempts; None for a job that is never retried."""
         self.digests: dict[bytes, bytes] = {}
-        """The SHA-256 of each saved file that the job itself has added to the user's folder."""
+        """The SHA-256 of each saved file that holds nobody's work but the task's."""
         self.saved_files: set[bytes] = set()
         """The files that are on the user's disk, under their names or beside them."""
         self.changed: set[bytes] = set()
@@ -129,7 +129,7 @@ class ResultSaver:
         stream.begin_file(entry)
         name, database, digest = entry.name, database_of(entry.name), hashlib.sha256()
         self._accept(name)
-        is_own = self.own_digests is not None and not self._received.is_from_submission(name)
+        is_own = self._is_work_of_task_alone(name)
         with self._new_temporary(entry) as file:
             stream.write_file(file.fileno(), entry, digest.update if is_own else None)
         if is_own:
@@ -141,6 +141,14 @@ class ResultSaver:
                     self._place_files(database, self._arrivals[database])
             finally:
                 _discard(self._arrivals.pop(database).values())
+
+    def _is_work_of_task_alone(self, name: bytes) -> bool:
+        """Returns True if the attempt received no such file, or just what an earlier attempt had made."""
+        if self.own_digests is None:
+            return False
+        if name not in self._received.tree.files:
+            return True
+        return name in self.own_digests and self.own_digests[name] == self._received.digest(name)
 
     @contextlib.contextmanager
     def _new_temporary(self, entry: FileEntry) -> Generator[BinaryIO]:
@@ -216,7 +224,7 @@ class ResultSaver:
                     self.clashes[name] = os.path.basename(paths[name])
                 break
         # A later attempt must get all of home's state, and not some files of it.
-        self.changed.update(name for name in self._files_present(database) if is_fetched(name, self._files.fetch))
+        self.changed.update(filter(self._is_covered, self._files_present(database)))
 
     def _try_replace_with_file(self, entry: FileEntry, temporary: bytes) -> bool:
         status = status_at(path := self._path(entry.name))
@@ -317,10 +325,13 @@ class ResultSaver:
         self._changed_folders.clear()
         self.removed.changed_folders.clear()
 
+    def _is_covered(self, name: bytes) -> bool:
+        return is_fetched(name, self._files.fetch) or database_of(name) in self._files.fetch
+
     def _accept(self, name: bytes) -> None:
         """Records a changed name. The node may have sent any."""
         is_plain = b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
-        if not (is_plain and is_fetched(name, self._files.fetch)):
+        if not (is_plain and self._is_covered(name)):
             raise OSError(errno.EPERM, "it would be written outside the paths of --fetch")
         self.changed.add(name)
 

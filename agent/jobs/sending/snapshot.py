@@ -14,6 +14,7 @@ from ..model.spec import FileSet, JobSpec, with_task_value
 from .block_store import BlockStore
 from .blocks import mtime_of
 from .choosing import MAX_FILES, MAX_UNNAMED_BYTES, Selection
+from .databases import logs_of
 from .home_folder import HomeFolder
 from .manifest import Manifest
 from .paths import REMOVED_FOLDER, follow, is_within, lineage, list_names, name_of, parent_of
@@ -110,6 +111,10 @@ class FileChoice:
         for name in lineage(wanted):
             if os.path.islink(path := self._home.path(name)):
                 self._places[name] = os.path.realpath(path)
+        # SQLite keeps the logs beside a link's target.
+        if (target := self._places.get(wanted)) and not os.path.isdir(target):
+            logs = zip(logs_of(wanted), logs_of(target), strict=True)
+            self._places.update({log: place for log, place in logs if not os.path.lexists(self._home.path(log))})
 
     def store(self, *, is_durable: bool) -> FileSet:
         """Takes the snapshot, and returns the job's files with it."""

@@ -15,6 +15,7 @@ from shoal.agent.jobs.sending.disk_use import list_disk_use
 from shoal.agent.jobs.sending.home_side import Fetch, failures_of
 from shoal.agent.jobs.system.state_dirs import work_directory_after_end
 
+from tests.permissions import closed
 from tests.unit.agent.jobs.sending.rig import Copy, read, sent, snapshot, write
 
 
@@ -59,6 +60,20 @@ def test_a_deleted_file_is_moved_away_unless_an_earlier_attempt_made_it(project)
     assert read(project / ".shoal-removed") == kept | {"7-2/out/yours": "again"}
 
 
+@pytest.mark.parametrize("is_clash", [False, True])
+def test_a_deleted_file_with_the_users_work_in_it_is_moved_away_although_an_attempt_wrote_it_last(project, is_clash):
+    (project / "out").mkdir()
+    spec, task = snapshot(project, fetch="out")[0], JobId(job=1, task=0)
+    copy = run(Copy(spec, task).send(), "echo job | tee out/a out/own")
+    if is_clash:
+        write(project, {"out/a": "you\n"})
+    copy.fetch()
+    write(project, {"out/a": "you\n"})
+    run(Copy(spec, task).send(), "echo more | tee -a out/a out/own").fetch()
+    run(Copy(spec, task).send(), "rm out/a out/own").fetch()
+    assert read(project / ".shoal-removed/7") == {"out/a": "you\nmore\n"}
+
+
 @pytest.mark.parametrize(
     ("script", "edit", "conditions", "words"),
     [
@@ -90,6 +105,16 @@ def test_a_fetch_after_an_interrupted_clearing_deletes_nothing(project, monkeypa
         patch.setattr(os, "rmdir", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
         job_folder.JobFolder(copy.key).clear((), (), ())
     assert (bool(copy.fetch().failure), read(project), copy.folder.exists()) == (True, before, False)
+
+
+def test_folders_that_the_job_has_made_read_only_are_cleared(project):
+    write(project, {"data/a": "old"})
+    copy = run(sent(project, fetch="out"), "mkdir -p out/run; touch out/run/model; chmod a-w data out out/run")
+    folder = job_folder.JobFolder(copy.key)
+    _, results = folder.list_results([b"out"], lists_all_kinds=True)
+    with closed(project):  # Meanwhile even root obeys modes.
+        folder.clear(results, (), [b"out"])
+    assert not copy.folder.exists()
 
 
 def test_a_folder_with_files_that_the_job_did_not_receive_stays(project):
@@ -331,13 +356,41 @@ def test_a_log_that_a_job_has_left_does_not_land_beside_a_changed_database(proje
     for statement in "pragma journal_mode=wal", "create table t as select 'old'":
         query(project / "out/db", statement)
     copy = sent(project, fetch="out")
-    job = "import os, sqlite3; (c := sqlite3.connect('out/db')).execute('insert into t values (1)'); c.commit()"
-    subprocess.run([sys.executable, "-Sc", f"{job}; os._exit(0)"], cwd=copy.folder, check=True)
+    insert_and_die(copy.folder / "out/db", 1)
     query(project / "out/db", "insert into t values ('you')")
     copy.fetch(clears=False)
     assert "out/db-wal" in copy.fetch().clash
     assert read(project / "out").keys() == {"db", "db.shoal-7", "db.shoal-7-wal", "db.shoal-7-shm"}
     assert (query(project / "out/db"), query(project / "out/db.shoal-7")) == (["old", "you"], ["old", 1])
+
+
+def insert_and_die(path, value):
+    job = f"(c := sqlite3.connect(sys.argv[1])).execute('insert into t values ({value})'); c.commit()"
+    subprocess.run([sys.executable, "-Sc", f"import os, sqlite3, sys; {job}; os._exit(0)", path], check=True)
+
+
+@pytest.mark.parametrize("send", [".", "a.py"])
+@pytest.mark.parametrize("place", ["project/db", "project/inner", "outer"])
+def test_a_database_that_is_fetched_by_its_name_travels_with_its_log(project, send, place):
+    write(project, {"a.py": ""})
+    for statement in "pragma journal_mode=wal", "create table t as select 0":
+        query(project.parent / place, statement)
+    if place != "project/db":
+        (project / "db").symlink_to(project.parent / place)
+    insert_and_die(project / "db", 1)
+    copy = sent(project, send, "db")
+    query(copy.folder / "db", "insert into t values (2)")  # It also deletes the log.
+    assert failures_of([copy.fetch()], expects_all_paths=True) == []
+    assert query(project / "db") == [0, 1, 2]
+
+    insert_and_die((copy := sent(project, send, "db")).folder / "db", 3)
+    assert failures_of([copy.fetch()], expects_all_paths=True) == []
+    assert query(project / "db") == [0, 1, 2, 3]
+
+
+def test_a_name_that_only_looks_like_a_log_of_a_fetched_folder_is_not_sent(project):
+    write(project, {"a.py": "", "notes/a": "", "notes-journal": "private", "db": "", "db-wal/a": "private"})
+    assert read(sent(project, "a.py", "notes db").folder).keys() == {"a.py", "notes/a", "db"}
 
 
 @pytest.mark.parametrize(
