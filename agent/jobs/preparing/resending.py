@@ -34,6 +34,8 @@ def retry_with_files(queues: QueueFinder, target: JobId, *, resend: bool) -> Ret
     if resend:
         request, warnings = job.with_new_snapshot(files)
         result = retry_job(queues, request)
+        if not result.tasks:
+            warnings.append(f"job {target} has your present files now, for any of its tasks that starts later")
     else:
         result = retry_job(queues, RetryJob(target=target))
         warnings = job.describe_changes(files) if result.tasks else []

@@ -209,12 +209,11 @@ class QueueRequestHandler:
 
     def _retry_job(self, request: RetryJob) -> dict[str, Any]:
         target = request.target
-        if isinstance(request, ResendJob):
-            self._store.job_row(target)  # raises NoMatch for an unknown id
+        counts = self._store.revive_job(target) if isinstance(request, ReviveJob) else self._store.retry_tasks(target)
+        if isinstance(request, ResendJob):  # Only now, so that a refused retry leaves the job as it was.
             batch = self._store.load_job_definition(target.job)
             batch = batch.replace(spec=batch.spec.replace(files=request.files), script=request.script)
             self._store.replace_job_definition(target.job, batch)
-        counts = self._store.revive_job(target) if isinstance(request, ReviveJob) else self._store.retry_tasks(target)
         for job in counts:
             self._dispatcher.clear_node_faults(self._store.job_row(JobId(job=job))["kind"], job)
             self._accept_present_script(job)

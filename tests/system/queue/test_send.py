@@ -216,6 +216,17 @@ def test_retry_names_changed_files_and_resend_sends_them_with_the_batch_script(p
     assert (project.wait(job)[0]["state"], project.read()["out"]) == ("done", "old\nold\n2\n")
 
 
+def test_a_resend_that_reruns_nothing_keeps_the_snapshot_or_says_that_it_is_new(project):
+    project.run("echo old >in")
+    project.wait(first := project.submit("--on beta --send . -- test -e ok"))
+    project.wait(job := project.submit(f"--on beta --send . --fetch out --after {first} -- cp in out"))
+    project.run("echo new >in; touch ok")
+    assert project.run(f"shoal retry --resend {job}", check=False).returncode
+    project.run(f"shoal retry --resend {first}")
+    assert (project.wait(job)[0]["state"], project.read()["out"]) == ("done", "old\n")
+    assert "has your present files now" in project.run(f"shoal retry --resend {job}", check=False).stderr
+
+
 def test_files_lists_kept_output_and_cleans_only_the_store(project, site):
     project.run("head -c 3000000 /dev/urandom >in; shoal exec --on beta --send in -- cp in unfetched")
     listed = json.loads(site.beta.run("shoal files --clean -o json").stdout)
