@@ -52,18 +52,18 @@ def _options(treatment: Treatment, spellings: str, advice: str = "") -> Iterator
 SRUN_OPTIONS = (
     # The step's size, nodes and GPUs.
     *_options(Treatment.OBEYED, "n,ntasks= N,nodes= ntasks-per-node= tasks-per-node= ntasks-per-gpu= c,cpus-per-task="),
-    *_options(Treatment.OBEYED, "exact exclusive? overlap w,nodelist= r,relative= x,exclude= F,nodefile= jobid="),
+    *_options(Treatment.OBEYED, "exact exclusive? overlap? w,nodelist= r,relative= x,exclude= F,nodefile= jobid="),
     *_options(Treatment.OBEYED, "G,gpus= gpus-per-node= gpus-per-socket= gpus-per-task= gres="),
     # Its surroundings and its time limit.
     *_options(Treatment.OBEYED, "D,chdir= i,input= o,output= e,error= open-mode= export= task-prolog= t,time="),
     # These apply only when srun creates an allocation, and a script already has one.
     *_options(
         Treatment.HARMLESS,
-        """A,account= bb= bbf= b,begin= cluster-constraint= M,clusters= comment= C,constraint= contiguous S,core-spec=
-        cores-per-socket= deadline= delay-boot= d,dependency= B,extra-node-info= gres-flags= H,hold L,licenses=
-        mail-type= mail-user= mcs-label= mincpus= nice? p,partition= power= prefer= priority= q,qos= reboot
-        reservation= segment= signal= sockets-per-node= spread-job stepmgr switches= thread-spec= time-min= tmp=
-        use-min-nodes wckey=""",
+        """A,account= bb= bbf= b,begin= cluster= cluster-constraint= M,clusters= comment= consolidate-segments
+        C,constraint= contiguous S,core-spec= cores-per-socket= deadline= delay-boot= d,dependency= extra=
+        B,extra-node-info= gres-flags= H,hold L,licenses= mail-type= mail-user= mcs-label= mem-update= mincpus= nice?
+        p,partition= power= prefer= priority= q,qos= reboot reservation= resources= segment= signal= sockets-per-node=
+        spread-job spread-segments stepmgr switches= thread-spec= time-min= tmp= use-min-nodes wckey=""",
     ),
     # These bind or limit a task within the job's resources.
     *_options(
@@ -76,18 +76,21 @@ SRUN_OPTIONS = (
     *_options(
         Treatment.HARMLESS,
         """acctg-freq= bcast? bcast-exclude= compress? X,disable-status I,immediate? J,job-name= K,kill-on-bad-exit?
-        l,label mpi= msg-timeout= k,no-kill? oom-kill-step? E,preserve-env profile= propagate? pty Q,quiet
+        l,label mpi= msg-timeout= k,no-kill? oom-kill-step? E,preserve-env profile= propagate? pty? Q,quiet
         quit-on-interrupt resv-ports? send-libs? slurmd-debug= T,threads= u,unbuffered v,verbose W,wait= x11?""",
     ),
-    # `--environment` names a container too.
+    # `--container-image` and `--environment` are options of plugins, and name a container too.
     *_options(
-        Treatment.REFUSED, "container= container-id= container-image= environment=", "start the container in the script"
+        Treatment.REFUSED,
+        "container= container-id= container-type= runtime= container-image= environment=",
+        "start the container in the script",
     ),
-    *_options(Treatment.REFUSED, "multi-prog het-group=", "start each program with its own srun"),
+    *_options(Treatment.REFUSED, "multi-prog het-group= pack-group=", "start each program with its own srun"),
     *_options(Treatment.REFUSED, "prolog= epilog= task-epilog=", "run that program in the script"),
     *_options(Treatment.REFUSED, "tres-per-task=", "write --gpus-per-task and --cpus-per-task"),
     *_options(Treatment.REFUSED, "wait-for-children", "let the command wait for its children"),
-    *_options(Treatment.REFUSED, "async", "end the line with &, and add wait"),
+    *_options(Treatment.REFUSED, "async parsable", "end the line with &, and add wait"),
+    *_options(Treatment.REFUSED, "ignore-signals=", "let the command ignore those signals"),
     *_options(Treatment.REFUSED, "uid= gid=", "submit the job as that user or group"),
     *_options(Treatment.REFUSED, "h,help usage V,version test-only Z,no-allocate", "remove that call"),
 )

@@ -363,6 +363,11 @@ def test_no_harmless_option_takes_a_word_of_the_command(run):
     assert run("-c 1", "\n".join(f"srun {call} echo ran" for call in calls)) == (0, ["ran"] * 4, "")
 
 
+def test_options_of_recent_slurm_releases_are_accepted(run):
+    call = "srun --consolidate-segments --spread-segments --resources flat:1 --extra x --cluster a --pty echo ran"
+    assert (srun_problem(call, ONE_TASK), run("-c 1", call)) == (None, (0, ["ran"], ""))
+
+
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
