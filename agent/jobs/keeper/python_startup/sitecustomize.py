@@ -1,23 +1,27 @@
 """Makes a job's Python complete a write to stdout or stderr that a signal has cut short.
 
 Under PYTHONUNBUFFERED, Python drops the rest of such a write. This module runs in the job's interpreter, not in
-shoal's, so every Python 3 must be able to compile it. It restores PYTHONPATH and `sys.path`, and then runs the
+shoal's, so every Python from 2.7 on must be able to run it. It restores PYTHONPATH and `sys.path`, and then runs the
 `sitecustomize` that it hides.
 """
 
-# ruff: noqa: UP037 - the job's Python may be old, and must import nothing that it otherwise would not
+# The types are in comments, because Python 2 has no annotations.
+# pyright: reportTypeCommentUsage=false
+# ruff: noqa: ANN001, ANN202
 
 import _io
 import os
 import sys
 
 
-def _complete_short_writes(file: _io.FileIO) -> None:
+def _complete_short_writes(file):
+    # type: (_io.FileIO) -> None
     # Only the method is replaced, so that the streams keep their identity and types. A buffered writer would also
     # complete the writes, but would hold output back, and its lock makes `print` fail in a signal handler.
     write_once = file.write
 
-    def write(data: bytes) -> "int | None":
+    def write(data):
+        # type: (bytes) -> int | None
         count = write_once(data)
         if not count or count == memoryview(data).nbytes:
             return count
@@ -34,7 +38,7 @@ def _complete_short_writes(file: _io.FileIO) -> None:
     vars(file)["write"] = write
 
 
-def _leave_search_path() -> None:
+def _leave_search_path():
     folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != folder]
     sys.path_importer_cache.pop(folder, None)
@@ -45,7 +49,7 @@ def _leave_search_path() -> None:
         os.environ.pop("PYTHONPATH", None)
 
 
-def _start() -> None:
+def _start():
     _leave_search_path()
     for stream in (sys.stdout, sys.stderr):
         file = getattr(stream, "buffer", None)

@@ -136,3 +136,7 @@ def test_old_pythons_can_compile_the_module():
     source = Path(sitecustomize.__file__).read_text()
     ast.parse(source, feature_version=(3, 6))
     assert "__future__" not in source
+    # `python` may be Python 2, which has no annotations.
+    assert not any(
+        getattr(node, field, None) for node in ast.walk(ast.parse(source)) for field in ("annotation", "returns")
+    )
