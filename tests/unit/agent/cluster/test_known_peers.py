@@ -207,6 +207,23 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
     assert (state.write_counts.total(), len(load_peer_addresses(state))) == (1, 9)
 
 
+@pytest.mark.usefixtures("disk")
+@pytest.mark.parametrize(("joins_per_second", "saved_at"), [(1, [2, 4, 6, 8, 10]), (400, [10])])
+async def test_only_a_large_join_delays_the_save_until_its_end(
+    state, run, nursery, autojump_clock, joins_per_second, saved_at
+):
+    saved = []
+    state.save = lambda _name, _value: saved.append(trio.current_time())
+    nursery.start_soon(run.memory.run)
+    await trio.sleep(0.5)
+    for second in range(8 if joins_per_second > 1 else 10):
+        run.meet(*((f"10.0.{second}.1", 1000 + port) for port in range(joins_per_second)))
+        run.memory.on_member_change(Changed(b"n", ChangeKind.JOINED), SimpleNamespace(is_transient=False))
+        await trio.sleep(1)
+    await trio.sleep_until(11)
+    assert saved == saved_at
+
+
 async def test_slow_background_save_does_not_overwrite_a_newer_peer_list(state, run, disk, nursery, autojump_clock):
     disk.gate = trio.Event()
     run.meet(("10.0.0.2", 7931))
