@@ -90,7 +90,7 @@ async def measure(crowd, options):
 
 
 async def bench(options):
-    _, template = await joining.measure(None, 0, options)
+    _, template = await joining.measure(None, 0, options.python)
     for count in options.members:
         await measure(intake.BusyCrowd(template, count), options)
 

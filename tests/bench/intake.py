@@ -78,7 +78,7 @@ def join(path):
 
 
 async def bench(options):
-    _, template = await joining.measure(None, 0, options)
+    _, template = await joining.measure(None, 0, options.python)
     crowd = BusyCrowd(template, options.members)
     with tempfile.TemporaryDirectory() as name, joining.start_agent(options.python, Path(name)) as agent:
         try:

@@ -1,23 +1,28 @@
 """Lets one real agent join a large cluster, and measures its time, memory and idle CPU. Prints a table.
 
     sudo .venv/bin/python tests/bench/joining.py --members 100 1000 5000 10000
+    sudo .venv/bin/python tests/bench/joining.py --members 1000 10000 --beside PYTHON
 
 Needs cc, and runs in network and process namespaces of its own. Exits with 1 if the join costs more than twice as much
-CPU time for each member in the largest cluster as among 1000.
+CPU time for each member in the largest cluster as among 1000. With `--beside`, it only compares the join's CPU time
+with that of the release which is installed for PYTHON. The two take turns, and the ratio is the median of the rounds.
 
 This script plays all other members, each at an address of loopback. They have the sections of a real agent with a key
 and eight GPUs on a fake driver, with names and GPUs of their own. The gossip core serves their table. They answer every
 ping, and one pings the agent each second; these packets relay as many vitals as the budget allows. So "idle" is a
-cluster in which only loads change. A join lasts until the agent has the whole table and comes to rest.
+cluster in which only loads change. A join lasts until the agent has the whole table and comes to rest. Its CPU time
+includes the write of the known peers that follows.
 """
 
 import argparse
 import base64
 import contextlib
+import itertools
 import math
 import os
 import random
 import socket
+import statistics
 import struct
 import subprocess
 import sys
@@ -28,7 +33,9 @@ from pathlib import Path
 import trio
 from fleet import usage
 from shoal.agent import Client
+from shoal.agent.cluster.known_peers import MIN_SAVE_DELAY_SECONDS
 from shoal.agent.errors import TryAgain
+from shoal.agent.late_imports import SNAPSHOT_DELAY_SECONDS
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, short_digest
 from shoal.gossip import Identity, Node, Rank, SectionKind, Send, Settings, State, Vitals
 from shoal.gossip.state.member_entry import MemberEntry
@@ -48,8 +55,8 @@ AGENT = ("127.0.0.1", 7932)
 NAME = "joiner"
 GPUS = 8
 BASE_MEMBERS, MOST_RATIO = 1000, 2.0
-# The agent is at rest when it uses less than this share of a core for `REST_SECONDS`.
-REST_SHARE, REST_SECONDS = 0.05, 0.5
+# The agent is at rest when it runs, or waits for a core, for less than this share of `REST_SECONDS`.
+REST_SHARE, REST_SECONDS = 0.25, 1.0
 JOIN_LIMIT_SECONDS = 300
 _IP_PKTINFO = 8
 _PKTINFO = struct.Struct("I4s4s")  # interface, local address, destination address; see ip(7)
@@ -190,13 +197,22 @@ def cpu_seconds(pid):
     return time.clock_gettime((~pid << 3) | 2)  # the clock that clock_getcpuclockid(3) names
 
 
+def runnable_seconds(pid):
+    """Returns for how long the main thread has run or waited for a core, plus the CPU time of the other threads.
+
+    CPU time alone would mistake a starved process for an idle one.
+    """
+    waited_ns = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
+    return cpu_seconds(pid) + waited_ns / 1e9
+
+
 async def at_rest(pid, is_done):
     """Returns the time at which the agent's last work ended, once `is_done` holds."""
     samples, ended = [], time.monotonic()
     with trio.fail_after(JOIN_LIMIT_SECONDS):
         while True:
             await trio.sleep(REST_SECONDS / 10)
-            samples.append(cpu_seconds(pid))
+            samples.append(runnable_seconds(pid))
             if len(samples) > 10 and samples[-1] - samples[-11] < REST_SHARE * REST_SECONDS:
                 if is_done():
                     return ended
@@ -204,12 +220,12 @@ async def at_rest(pid, is_done):
                 ended = time.monotonic() - REST_SECONDS
 
 
-async def measure(template, count, options):
+async def measure(template, count, python, idle_seconds=0):
     """Returns the figures of a join to `count` members, and the agent's entry in their table."""
     crowd = Crowd(template, count)
     with tempfile.TemporaryDirectory() as name:
         path = Path(name) / "socket"
-        process = start_agent(options.python, Path(name))
+        process = start_agent(python, Path(name))
 
         async def call(name, arguments):
             def ask():
@@ -223,13 +239,17 @@ async def measure(template, count, options):
                 await nursery.start(crowd.serve)
                 await at_rest(process.pid, path.exists)
                 await call("status", {})
+                if count:  # the copy of its source, which an agent makes once, is no part of a join
+                    await trio.sleep(SNAPSHOT_DELAY_SECONDS)
                 await at_rest(process.pid, path.exists)
                 began, cpu, alone = time.monotonic(), cpu_seconds(process.pid), usage(process.pid)["rss"]
                 with contextlib.suppress(TryAgain):  # the call waits for 5 s only, and the join goes on
                     await call("join", {"addresses": [f"{SEED[0]}:{SEED[1]}"]})
                 ended = await at_rest(process.pid, lambda: crowd.agent_hash == crowd.table.hash)
+                await trio.sleep(2 * MIN_SAVE_DELAY_SECONDS if count else 0)  # until the agent stores its peers
+                await at_rest(process.pid, lambda: True)
                 cpu = cpu_seconds(process.pid) - cpu
-                idle = await idle_percent(process.pid, options.idle if count else 0)
+                idle = await idle_percent(process.pid, idle_seconds)
                 memory = usage(process.pid)["rss"]
                 found = await call(
                     "members", {"labels": False, "states": ["alive"], "requirement": f"gpu_count={GPUS}"}
@@ -259,13 +279,27 @@ async def idle_percent(pid, seconds):
     return 100 * (cpu_seconds(pid) - cpu) / seconds
 
 
+async def compare(template, options):
+    print("| members | join, CPU s | that of the release | ratio |\n| --- | --- | --- | --- |")
+    for count in options.members:
+        seconds = {options.python: [], options.beside: []}
+        for python in itertools.islice(itertools.cycle([*seconds, *reversed(seconds)]), 2 * options.rounds):
+            figures, _ = await measure(template, count, python)
+            seconds[python].append(figures["join, CPU s"])
+        ratios = [ours / theirs for ours, theirs in zip(*seconds.values(), strict=True)]
+        medians = (f"{statistics.median(column):.2f}" for column in (*seconds.values(), ratios))
+        print(f"| {count} | {' | '.join(medians)} |", flush=True)
+
+
 async def bench(options):
-    _, template = await measure(None, 0, options)
+    _, template = await measure(None, 0, options.python)
+    if options.beside:
+        return await compare(template, options)
     sizes = {SectionKind(kind).name.lower(): len(section.payload) for kind, section in template.sections.items()}
     print(f"bytes of the sections of a member: {sizes}\n")
     costs = {}
     for count in options.members:
-        figures, _ = await measure(template, count, options)
+        figures, _ = await measure(template, count, options.python, options.idle)
         if not costs:
             print(f"| members | {' | '.join(figures)} |\n|{' --- |' * (len(figures) + 1)}")
         print(f"| {count} | {' | '.join(f'{value:.2f}' for value in figures.values())} |", flush=True)
@@ -281,6 +315,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--members", type=int, nargs="+", default=[100, 1000, 5000, 10_000])
     parser.add_argument("--idle", type=float, default=60, help="seconds of each idle measurement; 0 for none")
+    parser.add_argument("--beside", metavar="PYTHON")
+    parser.add_argument("--rounds", type=int, default=3, help="joins of each release, with --beside")
     return run_in_namespaces(bench, parser)
 
 

@@ -87,7 +87,7 @@ def print_row(name, mib):
 
 
 async def bench(options):
-    _, template = await joining.measure(None, 0, options)
+    _, template = await joining.measure(None, 0, options.python)
     crowd = HalfFreeCrowd(template, options.members, owners=options.members)
     with tempfile.TemporaryDirectory() as name, joining.start_agent(options.python, Path(name)) as agent:
         path = Path(name, "socket")

@@ -63,7 +63,6 @@ def main():
     sizes = [str(getattr(given, name)) for name in SIZES]
     with contextlib.ExitStack() as stack:
         started = [start_rows(python, sizes, stack) for python in (sys.executable, *given.beside)]
-        processes = [process for process, _ in started]
         floor_names = {name: floor for name, floor in started[0][1].items() if re.search(given.rows, name)}
         if not floor_names:
             parser.error(f"no row matches {given.rows}")
@@ -71,6 +70,7 @@ def main():
             "| row | CPU time, ms | floor | ratio to the floor | ratio to the release |", "| --- " * 5 + "|", sep="\n"
         )
         for name, floor_name in floor_names.items():
+            processes = [process for process, rows in started if name in rows]
             print(f"| {' | '.join((name, *cells(floor_name, *measure(processes, name, given.rounds))))} |", flush=True)
 
 

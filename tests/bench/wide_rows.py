@@ -10,10 +10,12 @@ invented nodes. These never change, so most rows ask something new each time, or
 import asyncio
 import contextlib
 import ctypes
+import hashlib
 import http.client
 import itertools
 import json
 import multiprocessing
+import os
 import random
 import resource
 import socket
@@ -28,7 +30,8 @@ import msgpack
 import psutil
 import trio
 from jobs.sweep import SHOAL, enter_lab, shoal
-from shoal.agent import AgentThread, Client, Config, aio, open_agent, submit
+from shoal.agent import AgentThread, Client, Config, __version__, aio, open_agent, submit
+from shoal.agent.errors import TryAgain, Unreachable
 from shoal.placement import Demand, Task, View, facts_of, place, select_best_node
 
 from placement import NOW, cluster
@@ -38,6 +41,7 @@ NODES, LOG_MIB, TASKS, WAITING = map(int, sys.argv[1:])
 TURN_SECONDS = 0.03
 # Seconds for the other processes to finish their work. The CPU clock of a process lags while the process runs.
 SETTLE_SECONDS = 0.003
+TIMEOUTS, MAX_REPEATS = (TryAgain, Unreachable), 5
 PR_SET_CHILD_SUBREAPER = 36
 EMBEDDED = {"detect": {"enabled": False}, "log": {"level": "error"}}
 STACK = contextlib.ExitStack()
@@ -70,6 +74,21 @@ def cost(call):
         calls += calls + 1
     time.sleep(SETTLE_SECONDS)
     return (own + cpu_of_descendants() - others) / calls
+
+
+def patient_cost(call):
+    """Repeats a turn in which an agent has not responded in time, as happens on a busy machine."""
+    for _ in range(MAX_REPEATS):
+        try:
+            return cost(call)
+        except TIMEOUTS as error:
+            problem = error
+        except subprocess.CalledProcessError as error:
+            if error.returncode not in (kind.exit_code for kind in TIMEOUTS):
+                raise
+            problem = error
+        print(f"repeating a turn: {problem}", file=sys.stderr)
+    return cost(call)
 
 
 def end_descendants():
@@ -313,11 +332,115 @@ def job_rows():
     yield "long queue: `submit()` and `cancel`", lambda: waiting_array() and submit(["true"]).cancel(), PYTHON_START
 
 
+@cache
+def project(file_count):
+    """Returns a folder with this many small files in `src`."""
+    small()
+    folder = Path(f"project{file_count}").absolute()
+    for number in range(file_count):
+        path = folder / "src" / str(number // 100) / f"{number}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"x = {number}\n" * 100)
+    return folder
+
+
+def in_project(file_count, *words):
+    with contextlib.chdir(project(file_count)):
+        return shoal(*words)
+
+
+def sweep_with_sent_files(file_count):
+    task = "sh", "-c", "mkdir -p out; echo $SHOAL_JOB >out/$SHOAL_TASK"
+    job = in_project(file_count, "submit", "--send", "src", "--fetch", "out/{}", "--array", "1-6", "--", *task)
+    shoal("wait", "--job", job)
+
+
+def sending_rows(size, file_count):
+    def copy():
+        pipeline(f"cp -a {project(file_count)}/src copy && rm -r copy")
+
+    one_copy, six_copies = ("`cp -a` and `rm -r`", copy), ("six times that", lambda: [copy() for _ in range(6)])
+    send = partial(in_project, file_count, "exec", "--on", "b", "--send", "src")
+    yield f"{size}, sent files: `exec`", partial(send, "--", "true"), one_copy
+    yield f"{size}, sent files: `exec` that fetches all", partial(send, "--fetch", "src", "--", "true"), one_copy
+    yield f"{size}, sent files: a sweep of six", partial(sweep_with_sent_files, file_count), six_copies
+    if __version__ != "0.19.0":
+        yield f"{size}, sent files: `files`", partial(in_project, file_count, "files"), PYTHON_START
+
+
+def wait_until_running(job, attempt=1):
+    assert Path("attempts").read_text() == f"{job} {attempt}\n"  # a pipe, which the job writes to
+    return job
+
+
+@cache
+def running_job():
+    small()
+    os.mkfifo("attempts")
+    task = "sh", "-c", "echo $SHOAL_JOB $SHOAL_ATTEMPT >attempts; exec sleep 1d"
+    return wait_until_running(shoal("submit", "--on", "b", "--gpus", "0.5", "--", *task))
+
+
+def requeue(attempts):
+    shoal("cancel", "--requeue", running_job())
+    wait_until_running(running_job(), next(attempts))
+
+
+@cache
+def script_with_steps():
+    small()
+    Path("steps.sh").write_text("#!/bin/bash\n#SBATCH --time=5\n" + "srun -o step.log true\n" * 5)
+    return "steps.sh"
+
+
+def sharing_rows():
+    for line in ("gpus", "claims", "usage", "jobs --everyone"):
+        yield f"sharing: `{line}`", lambda line=line: running_job() and shoal(*line.split()), PYTHON_START
+    yield "sharing: `jobs` of a running job", lambda: shoal("jobs", running_job()), PYTHON_START
+    yield "jobs: a script with five `srun`", lambda: finished_job(script_with_steps()), PYTHON_START
+    if __version__ != "0.19.0":
+        xargs = "`xargs`", partial(run, "xargs", "-P6", "-n1", "true", input=b"x\n" * TASKS)
+        tasks = "--preemptible", "--gpus", "1", "--array", f"1-{TASKS}", "--", "true"
+        yield "sharing: preemptible trivial tasks", partial(finished_job, *tasks), xargs
+        yield "sharing: `exec --job`", lambda: shoal("exec", "--job", running_job(), "--", "true"), PYTHON_START
+        yield "sharing: a requeue until the next start", partial(requeue, itertools.count(2)), PYTHON_START
+
+
+def host_slot(slot):
+    slot.ready("handle")
+    slot.lost.wait()
+
+
+@cache
+def full_pool(slots):
+    pool = ROW_STACK.enter_context(small().pool(f"pool{next(NUMBERS)}", slots=slots, run=host_slot))
+    for key in range(20 * slots):
+        pool.call(str(key), lambda _owner: None)
+    return pool
+
+
+def fill_and_leave_pool(slots):
+    with ROW_STACK:
+        full_pool(slots)
+    full_pool.cache_clear()
+
+
+def pool_rows(size, slots):
+    def call():
+        full_pool(slots).call(str(next(NUMBERS)), lambda _owner: None)
+
+    reservations = "a reservation for each slot", lambda: [reserve("a") for _ in range(slots)]
+    yield f"{size}, pool: filling and leaving", partial(fill_and_leave_pool, slots), reservations
+    yield f"{size}, pool: `call`", call, ("a hash of the key", lambda: hashlib.blake2b(b"%d" % next(NUMBERS)).digest())
+
+
 def main():
     # Adopt the processes that detach themselves, so that their CPU time counts.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     groups = query_rows("small", small), live_rows(), query_rows("large", large)
-    groups += library_rows("small", 16), library_rows("large", NODES), job_rows()
+    groups += library_rows("small", 16), library_rows("large", NODES)
+    groups += pool_rows("small", 2), pool_rows("large", 32), sending_rows("small", 3), sending_rows("large", 2 * NODES)
+    groups += sharing_rows(), job_rows()
     rows = {name: (call, *floor) for name, call, floor in itertools.chain(*groups)}
     print(json.dumps({name: floor_name for name, (_, floor_name, _) in rows.items()}), flush=True)
     with STACK:
@@ -326,9 +449,10 @@ def main():
             call, _, floor = rows[name]
             with ROW_STACK:
                 for _ in turns:
-                    print(json.dumps([cost(call), cost(floor)]), flush=True)
+                    print(json.dumps([patient_cost(call), patient_cost(floor)]), flush=True)
             in_memory.cache_clear()
             embedded.cache_clear()
+            full_pool.cache_clear()
 
 
 if __name__ == "__main__":

@@ -49,7 +49,7 @@ def start_agents(stack):
         line += ["--bind", seed if name == NODES[0] else "127.0.0.1:0", "--socket", Path(f"{name}.sock").absolute()]
         line += ["--state-dir", Path(name).absolute(), *(word for label in LABELS for word in ("--label", label))]
         stack.enter_context(subprocess.Popen(line, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL))
-    shoal("wait", "--members", str(len(NODES)), "--gpus", "2")
+    shoal("wait", "--members", str(len(NODES)), "--gpus", "2", "--timeout", "10m")
 
 
 def enter_lab(stack):
