@@ -27,6 +27,7 @@ _PRIVATE_NAME = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 REMOVED_FOLDER = b".shoal-removed"
+CLASH_SUFFIX = b".shoal-"
 # The number of links after which Linux gives up on a path.
 _MAX_LINKS = 40
 _COPY_NAME_CHARACTERS = 16
@@ -38,7 +39,12 @@ def is_shoals_own(file_name: bytes) -> bool:
 
 
 def is_private(file_name: bytes) -> bool:
-    return _PRIVATE_NAME.fullmatch(file_name) is not None
+    return _PRIVATE_NAME.fullmatch(without_clash_suffix(file_name)) is not None
+
+
+def without_clash_suffix(file_name: bytes) -> bytes:
+    """Returns `a.key` for `a.key.shoal-7`, which is the name of a result that has clashed with `a.key`."""
+    return file_name.partition(CLASH_SUFFIX)[0] or file_name
 
 
 def copy_name_of_project(root: bytes) -> str:

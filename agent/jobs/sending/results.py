@@ -26,7 +26,7 @@ from .blocks import BlockStream, FileEntry, digest_of, open_to_read
 from .databases import database_of, files_of_database
 from .home_folder import HomeFolder, is_folder, status_at
 from .manifest import folder_mode_in_copy
-from .paths import is_fetched, lineage, parent_of
+from .paths import CLASH_SUFFIX, is_fetched, lineage, parent_of
 from .received import Received
 from .removed import RemovedFiles
 from .secrets import holds_secret
@@ -59,7 +59,7 @@ class ResultSaver:
         self._files = files
         self._home = HomeFolder(files.roots, files.places)
         self._received = received
-        self._suffix = f".shoal-{tag}".encode()
+        self._suffix = CLASH_SUFFIX + tag.encode()
         self._key = key.encode()
         # For each database, the number of its files that have yet to arrive, and the others.
         self._awaited = Counter[bytes]()

@@ -59,6 +59,7 @@ def test_keys_and_tokens_stay_at_home(project):
         "prod.env",
         ".git-credentials",
         ".pypirc",
+        "prod.env.shoal-7",
     )
     others = {"id_rsa.pub", "id_ed25519_github.pub", "id_rsample", "env.py"}
     write(project, dict.fromkeys((*keys, *others), ""))
@@ -82,6 +83,12 @@ def test_files_whose_contents_show_a_secret_travel_only_if_named(project):
     assert "out/server.pem" not in read(Copy(spec, copy.task, is_retry=True).send().folder)
     write((copy := sent(project, fetch="out/new.key")).folder, {"out/new.key": key})
     assert (copy.fetch().warnings, read(project)["out/new.key"]) == ([], key)
+
+
+def test_result_that_has_clashed_with_a_private_key_is_not_sent(project):
+    key = "-----BEGIN PRIVATE KEY-----\n"
+    write(project, {"deploy.key.shoal-7_2": key, "answers.key.shoal-7_2": "abc"})
+    assert read(sent(project).folder).keys() == {"answers.key.shoal-7_2"}
 
 
 def test_git_must_be_able_to_say_what_it_ignores(project):
