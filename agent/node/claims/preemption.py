@@ -5,7 +5,8 @@
     is preemptible                              that is not preemptible              waits again
     is a job beyond `guaranteed_gpus`           whose user stays within that number  waits again
 
-An idle task is lost because it would idle again, and so be evicted for ever.
+An idle task is lost because it would idle again, and so be evicted for ever. Its user goes last in this node's queue
+until its GPUs are free. Otherwise that user's own requests could reserve them, or get them back.
 
 A job is *beyond the guarantee* if its user's older claims hold that many GPUs. The nodes need no agreement on this.
 Each gossips the grant times of each user's oldest claims, the *seniors*. These times are never converted between
@@ -28,7 +29,7 @@ from ....placement.nodes.node_record import NodeState
 from ....placement.resources.demand import GPUS, MILLI_PER_UNIT
 from ....placement.resources.stock import busy_threshold_mb
 from ....placement.resources.usage import MAX_SENIOR_CLAIMS, SeniorClaim
-from ...protocol.evictions import EVICTED_FROM_NODE, MAX_EVICTION_GRACE_SECONDS, EvictionRule
+from ...protocol.evictions import EVICTED_FROM_NODE, LOSE, MAX_EVICTION_GRACE_SECONDS, EvictionRule
 from ..gpus import GpuDevice
 from .accounting import ResourceAccounting
 from .claim import Claim, ClaimRequest
@@ -40,6 +41,9 @@ from .queue_ticket import QueueTicket
 # Seconds for which a request must have held its backfill reservation before it evicts. By then, a reservation that was
 # only on trial is gone, and gossip has told what the request's user holds.
 SETTLE_SECONDS = 2.0
+# Seconds after an idle victim's end for which its user still goes last. A driver frees the memory a little later, and
+# the waiting agent must then claim it.
+GO_LAST_SECONDS = 10.0
 _RANK_BY_RULE = {
     EvictionRule.IDLE: EvictionRank.IDLE,
     EvictionRule.PREEMPTIBLE: EvictionRank.PREEMPTIBLE,
@@ -63,6 +67,7 @@ class Preemption:
         """By fence, the claims that can yield, can count towards a guarantee, or are stopping."""
         self._seniors: dict[str, list[Claim]] = {}
         self._victim_ended_at = -math.inf
+        self._goes_last_until: dict[str, float] = {}
         self.has_yielding_claims: bool = False
         """True if some claim is preemptible or has been idle for too long."""
 
@@ -80,7 +85,7 @@ class Preemption:
         ]
         return tuple(sorted(rows, key=lambda row: row.granted_ms)[:MAX_SENIOR_CLAIMS])
 
-    def update(self, changed: Iterable[Claim], ended: Iterable[Claim], now: float) -> None:
+    def update(self, changed: Iterable[Claim], ended: Sequence[Claim], now: float) -> None:
         """Takes note of the claims that have changed or ended since the last call, and of the time."""
         settings = self._accounting.settings
         has_rules_for_gpus = settings.guaranteed_gpus or settings.max_idle_s
@@ -91,6 +96,9 @@ class Preemption:
             self._claims.pop(claim.fence, None)
             if claim.eviction:
                 self._victim_ended_at = now
+        self._goes_last_until = {user: until for user, until in self._goes_last_until.items() if until > now}
+        evicted = [claim for claim in (*self._claims.values(), *ended) if claim.eviction == LOSE]
+        self._goes_last_until |= {self._user_of(claim): now + GO_LAST_SECONDS for claim in evicted}
 
         self._seniors = {}
         self.has_yielding_claims = False
@@ -98,12 +106,19 @@ class Preemption:
             if claim.is_held or claim.is_stopping:
                 continue
             # A claim that can be evicted by another rule protects nothing, so it must not expose a younger job.
-            if claim.is_preemptible or self._has_idled_too_long(claim, now):
+            if self._has_idled_too_long(claim, now):
+                self._goes_last_until.setdefault(self._user_of(claim), now)
+                self.has_yielding_claims = True
+            elif claim.is_preemptible:
                 self.has_yielding_claims = True
             elif claim.gpus and settings.guaranteed_gpus and not claim.idle_limit_s:
                 older = self._seniors.setdefault(self._user_of(claim), [])
                 if sum(senior.total_gpu_milli for senior in older) < self._guaranteed_milli:
                     older.append(claim)
+
+    def goes_last(self, user: str) -> bool:
+        """Returns True while a claim of the user has idled too long or is evicted for that, and for a moment after."""
+        return user in self._goes_last_until
 
     def must_hold_back(self, request: ClaimRequest, now: float) -> bool:
         """Returns True for a preemptible request just after a victim has stopped.
@@ -244,6 +259,13 @@ class Preemption:
         if rule is EvictionRule.GUARANTEE:
             return f"is beyond its user's {pluralise(settings.guaranteed_gpus, 'guaranteed GPU')}"
         return "is preemptible"
+
+    def explain_guarantee(self, *, is_within: bool) -> str:
+        """Returns why the guarantee makes no room for a request for GPUs, whose user would or would not stay within."""
+        guarantee = f"the guarantee of {pluralise(self._accounting.settings.guaranteed_gpus, 'GPU')}"
+        if is_within:
+            return f"too few running jobs are beyond {guarantee}, and groups and workers never are"
+        return f"no job yields to it, because its user would exceed {guarantee}"
 
     def stop_reason(self, rule: EvictionRule, request: ClaimRequest) -> str:
         """Returns what a victim is told, such as "was evicted from beta for job 5 of bob: it is preemptible"."""

@@ -174,6 +174,12 @@ class StartForecast:
             for worker in workers
         ]
 
+    def explain_guarantee(self, ticket: QueueTicket, position: QueuePosition) -> str:
+        """Returns why the guarantee makes no room for a request, or "" if it does not concern the request."""
+        if not (self._accounting.settings.guaranteed_gpus and ticket.request.demand.gpu_count):
+            return ""
+        return self._preemption.explain_guarantee(is_within=self._stays_within_guarantee(ticket, position))
+
     def _stays_within_guarantee(self, ticket: QueueTicket, position: QueuePosition) -> bool:
         """Returns True if a request is for GPUs, and its user would hold at most the guaranteed number with them."""
         demand, binding = self._resources.resolve_demand(ticket.request)

@@ -44,10 +44,11 @@ def ticket_status(plan: QueuePlan, ticket: QueueTicket, now: float) -> TicketSta
 
     # If the request must wait, explain why. Prefer a message that names the work that could be evicted for it.
     eviction_set = plan.forecast.work_to_evict(ticket, position)
-    eviction_reason = reason = ""
+    eviction_reason = reason = no_eviction = ""
     if fitting_count != ticket.size:
         eviction_reason = _explain_wait_for_eviction(plan, ticket, eviction_set)
         reason = eviction_reason or _explain_why_waiting(plan, ticket, fitting_count)
+        no_eviction = "" if eviction_reason else plan.forecast.explain_guarantee(ticket, position)
 
     fits_after_eviction = eviction_set is not None
     return TicketStatus(
@@ -63,6 +64,7 @@ def ticket_status(plan: QueuePlan, ticket: QueueTicket, now: float) -> TicketSta
         may_evict=bool(eviction_reason),
         behind=_describe_blocking_jobs(plan, ticket, position),
         cost=EvictionCost() if eviction_set is None else eviction_set.cost,
+        no_eviction=no_eviction,
     )
 
 

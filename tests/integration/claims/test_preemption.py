@@ -44,16 +44,31 @@ async def test_preemptible_claim_ignores_max_time(open_lab):
         assert (await lab.call("desk", "extend", claim_id="hand", by_s=3600))["time_s"] == 4 * 3600
 
 
+async def first_waiter_with_a_prospect(lab, node):
+    waiters = []
+    while not (waiters and waiters[0]["prospect"]):
+        await trio.sleep(0.05)
+        waiters = (await lab.call(node, "claims", all=True))["waiters"]
+    return waiters[0]
+
+
 async def test_preemptible_waiter_is_told_why_no_start_is_promised(open_lab):
     async with open_lab(box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="firm", gpus=1, time_s=60)
         nursery.start_soon(lambda: lab.call("box", "reserve", claim_id="meek", gpus=1, preemptible=True, wait_s=True))
-        waiters = []
-        while not (waiters and waiters[0]["prospect"]):
-            await trio.sleep(0.05)
-            waiters = (await lab.call("box", "claims", all=True))["waiters"]
-        assert waiters[0]["prospect"] == "next; it is preemptible, so all other work goes first"
-        assert waiters[0]["starts_within_s"] is None
+        waiter = await first_waiter_with_a_prospect(lab, "box")
+        assert waiter["prospect"] == "next; it is preemptible, so all other work goes first"
+        assert waiter["starts_within_s"] is None
+        nursery.cancel_scope.cancel()
+
+
+async def test_waiter_is_told_why_the_guarantee_of_another_node_makes_no_room(open_lab):
+    async with open_lab(desk=0) as lab, trio.open_nursery() as nursery:
+        await lab.add("box", 2, claims={"guaranteed_gpus": 1})
+        await lab.call("box", "claim", claim_id="firm", gpus=2)
+        nursery.start_soon(lambda: lab.call("desk", "reserve", claim_id="large", gpus=2, wait_s=True))
+        prospect = (await first_waiter_with_a_prospect(lab, "desk"))["prospect"]
+        assert prospect.endswith("; no job yields to it, because its user would exceed the guarantee of 1 GPU")
         nursery.cancel_scope.cancel()
 
 

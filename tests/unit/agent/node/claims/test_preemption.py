@@ -8,7 +8,7 @@ from shoal.agent.cluster.section_fields import usage_to_record_fields
 from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
 from shoal.agent.node.claims.claim import Claim, ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.ledger import ClaimLedger
-from shoal.agent.node.claims.preemption import SETTLE_SECONDS
+from shoal.agent.node.claims.preemption import GO_LAST_SECONDS, SETTLE_SECONDS
 from shoal.agent.node.claims.queue_messages import EvictionRank, UserShare, WaitGroupSummary
 from shoal.agent.node.claims.wait_queue import WaitQueue
 from shoal.agent.node.gpus import expand_gpu_groups
@@ -343,6 +343,46 @@ def test_waiter_cannot_hide_claims_that_the_node_knows_of():
     box.hear(("ann", HOUR), ("bob", HOUR))
     box.wait("bob-1", elsewhere=0)
     assert box.victims() == {}
+
+
+@pytest.mark.parametrize(
+    ("settings", "gpus", "explanation"),
+    [
+        ({}, 1, ""),
+        ({"guaranteed_gpus": 1}, 1, ""),
+        ({"guaranteed_gpus": 1}, 2, "no job yields to it, because its user would exceed the guarantee of 1 GPU"),
+        (
+            {"guaranteed_gpus": 2},
+            1,
+            "too few running jobs are beyond the guarantee of 2 GPUs, and groups and workers never are",
+        ),
+    ],
+)
+def test_waiter_is_told_why_the_guarantee_makes_no_room(settings, gpus, explanation):
+    box = Box(2, **settings)
+    box.run("ann-1")
+    box.run("ann-2")
+    assert box.wait("bob-1", gpus).no_eviction == explanation
+
+
+@pytest.mark.parametrize("bob_holds", [0, 1, 5])
+@pytest.mark.parametrize("has_keeper", [True, False])
+def test_gpu_of_an_idle_victim_does_not_return_to_its_user(bob_holds, has_keeper):
+    box = Box(max_idle_s=HOUR)
+    box.run("ann-1", has_keeper=has_keeper)
+    box.measure(0)
+    box.wait("ann-2")
+    box.wait("bob-1", elsewhere=bob_holds)
+    box.wait("cy-1", preemptible=True)
+    assert box.victims(2 * HOUR) == {"ann-1": EvictionRule.IDLE}
+    box.evict()
+    box.ledger.release("ann-1")
+    box.victims(0)
+    box.victims(SETTLE_SECONDS)
+    statuses = [box.wait("bob-1", elsewhere=bob_holds), box.wait("ann-2"), box.wait("cy-1", preemptible=True)]
+    assert [(status.ahead, status.grantable) for status in statuses] == [(0, 1), (1, 0), (2, 0)]
+    box.victims(GO_LAST_SECONDS)
+    assert not box.queue.preemption.goes_last("ann")
 
 
 def test_guarantee_serves_no_request_without_gpus_and_takes_no_claim_by_hand():
