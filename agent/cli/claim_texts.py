@@ -6,8 +6,10 @@ functions take rows of the agent's API responses.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
+from ..protocol.evictions import EVICTED_FOR_WAITER, EVICTED_FROM_NODE
 from .output import TableRow, format_age_ms
 
 # A GPU is shown as idle only after it has been unused for this many seconds.
@@ -15,6 +17,10 @@ _MIN_IDLE_SECONDS = 60
 # The unit pairs for showing a time in two parts, such as `1h59m`. Each tuple holds the seconds in the large unit, the
 # seconds in the small unit, and the suffix of the small unit.
 _TIME_UNIT_PAIRS = (86400, 3600, "h"), (3600, 60, "m")
+_NOTE_BY_YIELDING_RULE = {
+    "guarantee": "may be evicted: beyond its user's guaranteed GPUs",
+    "preemptible": "may be evicted: preemptible",
+}
 
 
 def format_gpu_share(claim: TableRow) -> str:
@@ -63,18 +69,33 @@ def format_yielding(claim: TableRow) -> str:
     return "" if claim.get("yields_in_s") is None else f"in {format_seconds(claim['yields_in_s'])} if idle"
 
 
-def format_yielding_note(claims: Sequence[TableRow]) -> str:
-    """Returns the most urgent news about evictions for the claims of one job or task, or "" if there is none."""
-    if any(claim.get("eviction") for claim in claims):
-        return "being evicted"
-    idle_left_s = min((claim["yields_in_s"] for claim in claims if claim.get("yields_in_s") is not None), default=None)
-    if idle_left_s is not None:
-        when = f"in {format_seconds(idle_left_s)}" if idle_left_s else "now"
-        return f"while idle, may be evicted {when} for another user"
-    rules = {claim.get("yields") for claim in claims}
-    if "guarantee" in rules:
-        return "may be evicted: beyond your guaranteed GPUs"
-    return "may be evicted: preemptible" if "preemptible" in rules else ""
+def format_yielding_note(claims: Sequence[TableRow], *, is_whole_job: bool) -> str:
+    """Returns the most urgent news about evictions for the claims of one job or task, or "" if there is none.
+
+    With `is_whole_job`, the news of an array begins with the tasks that it concerns, as in `17_3 and 2 more: `.
+    """
+    concerned, note = _most_urgent_yielding(claims)
+    job_ids = dict.fromkeys((claim.get("job") or "").partition("@")[0] for claim in concerned)
+    tasks = [job_id for job_id in job_ids if "_" in job_id]
+    if not (is_whole_job and tasks):
+        return note
+    return f"{tasks[0]} and {len(tasks) - 1} more: {note}" if tasks[1:] else f"{tasks[0]}: {note}"
+
+
+def _most_urgent_yielding(claims: Sequence[TableRow]) -> tuple[list[TableRow], str]:
+    """Returns the claims that are nearest to an eviction, and the note about the first of them."""
+    if evicted := [claim for claim in claims if claim.get("eviction")]:
+        # The reason is missing if the claim had reached its time limit before.
+        reason = re.search(f"({EVICTED_FROM_NODE}|{EVICTED_FOR_WAITER}).*", evicted[0].get("stopping") or "")
+        return evicted, f"being {reason[0].removeprefix('was ') if reason else 'evicted'}"
+    if idle := [claim for claim in claims if claim.get("yields_in_s") is not None]:
+        idle.sort(key=lambda claim: claim["yields_in_s"])
+        when = f"in {format_seconds(idle[0]['yields_in_s'])}" if idle[0]["yields_in_s"] else "now"
+        return idle, f"while idle, may be evicted {when} for another user, and is then lost"
+    for rule, note in _NOTE_BY_YIELDING_RULE.items():
+        if yielding := [claim for claim in claims if claim.get("yields") == rule]:
+            return yielding, note
+    return [], ""
 
 
 def format_stop_reason(claim: TableRow) -> str:
@@ -87,14 +108,15 @@ def format_stop_reason(claim: TableRow) -> str:
 
 
 def format_claim_details(claim: TableRow) -> str:
-    """Formats a claim's job id, note, GPU share and remaining time in parentheses, to follow the user's name.
+    """Formats a claim's job id, note, GPU share, eviction and remaining time in parentheses, to follow a user's name.
 
     Returns "" if the claim has none of these details.
     """
     ending = "" if claim.get("ends_s") is None else f"ends in {format_time_until_end(claim)}"
     job_id = qualified_job_id(claim)
     job = f"job {job_id}" if job_id else ""
-    details = ", ".join(filter(None, (job, claim["note"], format_gpu_share(claim), ending)))
+    eviction = "being evicted" if claim.get("eviction") else ""
+    details = ", ".join(filter(None, (job, claim["note"], format_gpu_share(claim), eviction, ending)))
     return f" ({details})" if details else ""
 
 

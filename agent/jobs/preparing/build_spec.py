@@ -11,8 +11,10 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from ....capabilities.support.phrases import format_duration
 from ...client.models.engine_jobs import build_job_task
 from ...errors import UsageError
+from ...protocol.evictions import MAX_EVICTION_GRACE_SECONDS
 from ..keeper import run_environment
 from ..model.spec import (
     IN_PLACE_VARIABLE,
@@ -114,6 +116,14 @@ def unreplaced_port_placeholder_warnings(spec: JobSpec) -> list[str]:
     if spec.terms.publish or not any(re.search(PORT_PLACEHOLDER, word) for word in spec.arguments):
         return []
     return ["{port} is replaced only with --publish NAME, so the command gets it as it is; SHOAL_PORT has a free port"]
+
+
+def long_grace_warnings(spec: JobSpec) -> list[str]:
+    """Returns a warning if a preemptible job has a longer grace period than an eviction allows."""
+    if not spec.terms.is_preemptible or spec.terms.grace_s <= MAX_EVICTION_GRACE_SECONDS:
+        return []
+    limit, grace = format_duration(MAX_EVICTION_GRACE_SECONDS), format_duration(spec.terms.grace_s)
+    return [f"when the job yields to other work, it gets {limit} to stop, not its grace of {grace}"]
 
 
 def may_engine_run_without_estimated_resources(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:

@@ -23,6 +23,7 @@ from ..queue.batch import (
 from .build_spec import (
     build_job_spec,
     ignored_sbatch_warnings,
+    long_grace_warnings,
     missing_program_warnings,
     unreplaced_port_placeholder_warnings,
     with_sent_files,
@@ -101,6 +102,7 @@ def build_submission(
         *gpu_warnings,
         *missing_program_warnings(batch.spec),
         *unreplaced_port_placeholder_warnings(batch.spec),
+        *long_grace_warnings(batch.spec),
         *job_container_warnings(spec),
         *distributed_launcher_warnings(spec),
     ]

@@ -49,6 +49,7 @@ def task_of(lab, job):
 def test_preemptible_group_saves_for_a_waiter_and_runs_again_without_a_retry(lab, running):
     job = running(preemptible=True, copies=2)
     assert "may be evicted: preemptible" in shoal(lab, "jobs")
+    assert "may be evicted: preemptible" in shoal(lab, "jobs", "--everyone")
     assert "YIELDS" in shoal(lab, "claims", "--all")
     assert lab.run("--on", "away", "--gpus", "1", "--wait", "--", "true")[0] == 0
     assert job.wait(PATIENCE)
@@ -73,7 +74,10 @@ def test_requeue_by_hand_needs_no_flag(lab, running):
     assert job.wait(PATIENCE)
     assert "saved" in job.log(attempt=1)
     assert "EVICTIONS" in shoal(lab, "jobs", job)
-    assert f"no task of job {job} is running" in shoal(lab, "cancel", "--requeue", job)
+    assert "attempt 1 was evicted from away by" in shoal(lab, "jobs", job)
+    assert f"attempt 1 of {job} was ended: evicted from away by" in shoal(lab, "logs", job, "--attempt", 1)
+    assert "evicted" not in shoal(lab, "logs", job)
+    assert f"no task of your job {job} is running (done)" in shoal(lab, "cancel", "--requeue", job)
 
 
 @pytest.mark.parametrize("is_by_claim", [False, True])
@@ -82,7 +86,8 @@ def test_cancellation_during_the_grace_is_final(lab, running, eventually, is_by_
     (lab.directory / "go").unlink()
     lab.run("--requeue", str(job), command="cancel")
     eventually(lambda: "stopping" in job.log(), "SIGTERM")
-    assert "being evicted" in shoal(lab, "jobs")
+    assert "being evicted from away by" in shoal(lab, "jobs")
+    assert "being evicted, ends in" in shoal(lab, "gpus")
     (claim,) = lab.away.call("claims")["claims"]
     lab.run(claim["claim_id"] if is_by_claim else str(job), command="cancel")
     (lab.directory / "go").touch()
@@ -95,5 +100,26 @@ def test_script_with_no_requeue_is_lost(lab, running, eventually):
     (lab.directory / "once.sh").write_text("#!/bin/sh\n#SBATCH --no-requeue\ntouch began; sleep 300\n")
     job = lab.run("once.sh", command="submit")[1].decode().strip()
     eventually((lab.directory / "began").exists, "the job's start")
-    lab.run("--requeue", job, command="cancel")
+    assert "--no-requeue, so it is lost" in shoal(lab, "cancel", "--requeue", job)
     eventually(lambda: task_of(lab, job)["state"] == "lost", "its end")
+    assert shoal(lab, "logs", job).count("evicted from") == 1
+    assert f"shoal retry {job}" in shoal(lab, "cancel", "--requeue", job)
+
+
+def test_exec_is_evicted_by_the_id_that_the_list_shows(lab, running):
+    words = "--on", "away", "--preemptible", "--grace", "1h", "--", "sh", "-c", "echo up; sleep 300"
+    process = lab.start(*words, text=True)
+    assert process.stdout.readline() == "up\n"
+    assert "does not wait again" in shoal(
+        lab, "cancel", "--requeue", shoal(lab, "jobs", "--everyone", "-o", "name").strip()
+    )
+    assert "it gets 5m to stop" in process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 75
+
+
+def test_followed_log_says_why_an_attempt_ended(lab, running):
+    job = running()
+    follower = lab.start(str(job), "--follow", command="logs", text=True)
+    assert follower.stdout.readline() == "up\n"
+    lab.run("--requeue", str(job), command="cancel")
+    assert follower.communicate(timeout=PATIENCE)[1].count(f"attempt 1 of {job} was ended: evicted from") == 1

@@ -319,6 +319,17 @@ def test_requeue_option_applies_to_a_lost_task_but_not_to_a_failed_task(queue, e
     assert queue.states() == [expected]
 
 
+def test_reasons_of_evictions_outlive_their_attempts_and_a_restart(queue):
+    job = queue.submit(retries=1)
+    lost = CopyEnded(code=75, cause=LOST)
+    for end in (evicted("requeue"), lost, evicted("requeue"), CopyEnded(code=0, wall_ms=5)):
+        queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=end)
+    queue.restart()
+    task = JobReports(queue.store, queue.dispatcher, queue.now).job_summary(JobId(job=job))["shown"]
+    assert task["state"] == "done"
+    assert task["eviction_reasons"] == [{"attempt": number, "reason": "evicted from a"} for number in (1, 3)]
+
+
 def evicted(eviction):
     stop = Cancellation.from_answer({"stop": "was evicted from a", "eviction": eviction})
     return with_cancel_reason(CopyEnded(code=143, cause="cancelled", wall_ms=5), stop)

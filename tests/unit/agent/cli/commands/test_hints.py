@@ -34,7 +34,14 @@ def test_top_level_help_lists_the_everyday_commands(name, capsys):
     assert f"\n  {name}  " in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("guess", "hint"), [("reserve", "did you mean shoal claim?"), ("metrics", "read /metrics")])
+@pytest.mark.parametrize(
+    ("guess", "hint"),
+    [
+        ("reserve", "did you mean shoal claim?"),
+        ("metrics", "read /metrics"),
+        *((guess, "shoal cancel --requeue JOB") for guess in ("requeue", "evict", "preempt")),
+    ],
+)
 def test_guessed_command_name_gets_a_hint_at_the_real_equivalent(guess, hint, capsys):
     assert main([guess]) == 2
     assert hint in capsys.readouterr().err

@@ -41,6 +41,8 @@ def test_loosely_typed_submit_command_is_parsed_as_intended(line, expected):
         ("-t 1:00:00 job.sh", "--time"),
         ("-A lab job.sh", "no accounts"),
         ("--signal=USR1@60 job.sh", "#SBATCH line"),
+        ("--requeue job.sh", "or --preemptible"),
+        ("--priority low job.sh", "write --preemptible"),
         ("-N2 job.sh", "--copies"),
         ("--output=out.log job.sh", "--log FILE"),
         ("-o out.log job.sh", "--log FILE"),
@@ -55,6 +57,14 @@ def test_mistaken_submit_option_is_rejected_with_the_correct_syntax(line, hint, 
     with pytest.raises(SystemExit):
         parsed(line)
     assert hint in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("preemptible", "grace", "is_warned"), [(True, 3600, True), (True, 300, False), (None, 3600, False)]
+)
+def test_preemptible_job_is_warned_of_a_grace_that_an_eviction_cuts_short(preemptible, grace, is_warned):
+    warnings = build_submission(Mock(), JobOptions(command=["true"], preemptible=preemptible, grace=grace)).warnings
+    assert warnings == ["when the job yields to other work, it gets 5m to stop, not its grace of 1h"] * is_warned
 
 
 def test_repeated_requirements_all_hold_and_the_last_amount_counts():
