@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 
 from ....errors import ShoalError
 from ....jobs.claiming.agent_client import JobClient
 from ....jobs.model.use import gpu_overuse_warning, mean_of_copies
 from ...output import Answer, TableRow
+from .parallel import call_for_each
 
-# Seconds to wait for one node. The figures of a node that takes longer are shown as unknown.
-_TIMEOUT_SECONDS = 3.0
-_MAX_PARALLEL_CALLS = 16
+# Seconds to wait for one node, and for all. The figures of a node that takes longer are shown as unknown.
+_TIMEOUT_SECONDS, _TOTAL_TIMEOUT_SECONDS = 3.0, 12.0
 
 
 def add_live_use(tasks: Sequence[Answer], agent_socket: str) -> None:
@@ -25,16 +24,15 @@ def add_live_use(tasks: Sequence[Answer], agent_socket: str) -> None:
         for claim in task["claims"]:
             claim_ids_by_node.setdefault(claim["node_id"], []).append(claim["claim_id"])
 
-    def fetch_claims(node_id: str) -> list[Answer]:
+    rows: dict[str, TableRow] = {}
+
+    def fetch_claims(node_id: str) -> None:
         prefix = os.path.commonprefix(claim_ids_by_node[node_id])  # noqa: RUF071 - these are ids, not paths
         with contextlib.suppress(ShoalError), JobClient(agent_socket, _TIMEOUT_SECONDS) as agent:
-            return agent.call("claims", {"node": node_id, "use": True} | ({"claim_id": prefix} if prefix else {}))[
-                "claims"
-            ]
-        return []
+            answer = agent.call("claims", {"node": node_id, "use": True} | ({"claim_id": prefix} if prefix else {}))
+            rows.update({row["claim_id"]: row for row in answer["claims"]})
 
-    with ThreadPoolExecutor(_MAX_PARALLEL_CALLS) as threads:
-        rows = {row["claim_id"]: row for rows in threads.map(fetch_claims, claim_ids_by_node) for row in rows}
+    call_for_each(fetch_claims, [*claim_ids_by_node], _TOTAL_TIMEOUT_SECONDS)
     for task in running:
         task.update(_use_of_task(task, [rows.get(claim["claim_id"], {}) for claim in task["claims"]]))
 
