@@ -5,7 +5,8 @@
 
 Needs cc, and runs in network and process namespaces of its own. Exits with 1 if the join costs more than twice as much
 CPU time for each member in the largest cluster as among 1000. With `--beside`, it only compares the join's CPU time
-with that of the release which is installed for PYTHON. The two take turns, and the ratio is the median of the rounds.
+with that of the release which is installed for PYTHON. Both join at the same time, each a cluster of its own, so
+they meet the same load. The ratio is the median of the rounds.
 
 This script plays all other members, each at an address of loopback. They have the sections of a real agent with a key
 and eight GPUs on a fake driver, with names and GPUs of their own. The gossip core serves their table. They answer every
@@ -17,7 +18,6 @@ includes the write of the known peers that follows.
 import argparse
 import base64
 import contextlib
-import itertools
 import math
 import os
 import random
@@ -28,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import trio
@@ -279,22 +280,24 @@ async def idle_percent(pid, seconds):
     return 100 * (cpu_seconds(pid) - cpu) / seconds
 
 
-async def compare(template, options):
+def cpu_seconds_of_join(python, count):
+    line = [sys.executable, __file__, "--python", python, "--members", str(count), "--idle", "0"]
+    table = subprocess.run(line, capture_output=True, text=True, check=True).stdout
+    return float(table.partition(f"| {count} |")[2].split("|")[1])
+
+
+def compare(options):
     print("| members | join, CPU s | that of the release | ratio |\n| --- | --- | --- | --- |")
+    pythons = options.python, options.beside
     for count in options.members:
-        seconds = {options.python: [], options.beside: []}
-        for python in itertools.islice(itertools.cycle([*seconds, *reversed(seconds)]), 2 * options.rounds):
-            figures, _ = await measure(template, count, python)
-            seconds[python].append(figures["join, CPU s"])
-        ratios = [ours / theirs for ours, theirs in zip(*seconds.values(), strict=True)]
-        medians = (f"{statistics.median(column):.2f}" for column in (*seconds.values(), ratios))
-        print(f"| {count} | {' | '.join(medians)} |", flush=True)
+        with ThreadPoolExecutor() as threads:
+            rounds = [[*threads.map(cpu_seconds_of_join, pythons, [count] * 2)] for _ in range(options.rounds)]
+        columns = *zip(*rounds, strict=True), [ours / theirs for ours, theirs in rounds]
+        print(f"| {count} | {' | '.join(f'{statistics.median(column):.2f}' for column in columns)} |", flush=True)
 
 
 async def bench(options):
     _, template = await measure(None, 0, options.python)
-    if options.beside:
-        return await compare(template, options)
     sizes = {SectionKind(kind).name.lower(): len(section.payload) for kind, section in template.sections.items()}
     print(f"bytes of the sections of a member: {sizes}\n")
     costs = {}
@@ -324,6 +327,8 @@ def run_in_namespaces(bench, parser):
     parser.add_argument("--python", default=sys.executable, help="the agent's interpreter, as for another release")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if getattr(options, "beside", None):
+        return compare(options)
     if not options.inside:
         unshare = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
         return subprocess.call([*unshare, sys.executable, *sys.argv, "--inside"])
