@@ -1,4 +1,4 @@
-"""Asks many queues or nodes at once. `concurrent.futures` would do, but its import slows each command by a fifth."""
+"""Asks many queues or nodes at once. `concurrent.futures` would do, but is slow to import."""
 
 from __future__ import annotations
 
