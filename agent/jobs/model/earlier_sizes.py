@@ -12,15 +12,17 @@ from collections.abc import Mapping
 from typing import Any
 
 _MIB_PER_GIB = 1024
+_DEVICE_FIELDS = ("vram_mb", "memory_mb")
 _SIZE = r"(?P<gib>[2-9]|[1-9][0-9]{1,2})\s?[Gg]"
 _QUOTED = r""" "(?:[^"\\]|\\.)*" | (?<!\w) '(?:[^'\\]|\\.)*' """
 _TOKEN = re.compile(
     rf"""
     (?<![\w./-]) (?P<key> gpu_vram_mb | gpu_vram_max_mb | gpu_memory_mb | vram_mb | memory_mb )
-        (?: \s* (?: >= | < ) | (?P<range> \s* ==? | \s ) )
-        \s* (?P<typed> (?P<quote> ["']? ) {_SIZE} (?P=quote) ) (?(range) (?= \s* \.\. ) | (?! \w ) )
-    | {_QUOTED}
-    | (?P<bracket> [][] )
+        (?: \s* (?: >= | < ) | (?P<range> \s* ==? | \s ) )  # a bound, or the start of a range
+        \s* (?P<typed> (?P<quote> ["']? ) {_SIZE} (?P=quote) )
+        (?(range) (?= \s* \.\. ) | (?! \w ) )  # a range goes on with two dots, and 48GiB is no 48G
+    | {_QUOTED}  # matched only so that nothing inside it is
+    | (?P<bracket> [][] )  # the start or end of a term on devices
     """,
     re.VERBOSE,
 )
@@ -44,8 +46,8 @@ def _with_bounds_in_mib(requirement: str) -> str:
         nonlocal is_in_device
         if token["bracket"]:
             is_in_device = token["bracket"] == "["
-        # Outside a term such as `gpu[vram_mb>=48G]`, a key without the prefix is a label of the user's.
-        if not token["key"] or token["key"].startswith("gpu_") == is_in_device:
+        # Outside a term such as `gpu[vram_mb>=48G]`, `vram_mb` is a label of the user's.
+        if not token["key"] or (token["key"] in _DEVICE_FIELDS and not is_in_device):
             return token[0]
         return token[0].removesuffix(token["typed"]) + str((int(token["gib"]) - 1) * _MIB_PER_GIB + 1)
 

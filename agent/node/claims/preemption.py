@@ -107,7 +107,7 @@ class Preemption:
                 continue
             # A claim that can be evicted by another rule protects nothing, so it must not expose a younger job.
             if self._has_idled_too_long(claim, now):
-                self._goes_last_until.setdefault(self._user_of(claim), now)
+                self._goes_last_until.setdefault(self._user_of(claim), now)  # until the next update looks again
                 self.has_yielding_claims = True
             elif claim.is_preemptible:
                 self.has_yielding_claims = True

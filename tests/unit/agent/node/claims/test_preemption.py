@@ -1,6 +1,7 @@
 """Which jobs and claims a node evicts. `tests/sim/properties/test_preemption.py` has the rules in a whole cluster."""
 
 import itertools
+import random
 
 import attrs
 import pytest
@@ -383,6 +384,27 @@ def test_gpu_of_an_idle_victim_does_not_return_to_its_user(bob_holds, has_keeper
     assert [(status.ahead, status.grantable) for status in statuses] == [(0, 1), (1, 0), (2, 0)]
     box.victims(GO_LAST_SECONDS)
     assert not box.queue.preemption.goes_last("ann")
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_idle_gpu_goes_to_the_other_user_who_holds_least_in_any_order_of_arrival(seed):
+    chance = random.Random(seed)
+    names = ["ann-2", "ann-3", *chance.sample(["bob-1", "cy-1", "dora-1"], chance.randint(1, 3))]
+    held = dict(zip(("ann", "bob", "cy", "dora"), chance.sample(range(8), 4), strict=True))
+    waiters = {name: held[name.partition("-")[0]] for name in chance.sample(names, len(names))}
+    box = Box(max_idle_s=HOUR)
+    box.run("ann-1", has_keeper=chance.random() < 0.5)
+    box.measure(0)
+    for name, elsewhere in waiters.items():
+        box.wait(name, elsewhere=elsewhere)
+        box.victims(chance.uniform(0, 60))
+
+    assert box.victims(2 * HOUR) == {"ann-1": EvictionRule.IDLE}
+    box.evict()
+    box.ledger.release("ann-1")
+    box.victims(0)
+    offered = [name for name, elsewhere in waiters.items() if box.wait(name, elsewhere=elsewhere).grantable]
+    assert offered == [min((name for name in waiters if not name.startswith("ann")), key=waiters.get)]
 
 
 def test_guarantee_serves_no_request_without_gpus_and_takes_no_claim_by_hand():
