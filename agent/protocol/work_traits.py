@@ -28,7 +28,7 @@ class WorkTraits(NamedTuple):
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, Any]) -> WorkTraits:
         names = arguments.get("features", ())
-        return cls(_SUBMITTED in names, _WORKER in names, tuple(sorted(FEATURES.keys() & names)))
+        return cls(_SUBMITTED in names, _WORKER in names, tuple(name for name in sorted(FEATURES) if name in names))
 
     def to_arguments(self) -> dict[str, list[str]]:
         names = list(self.required_features)

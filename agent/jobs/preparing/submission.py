@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...errors import BadArgument
+from ...protocol.earlier_sizes import with_earlier_sizes
 from ..keeper.started_script import with_started_script
-from ..model.earlier_sizes import with_earlier_sizes
 from ..model.hidden_scripts import original_path
 from ..model.plain import PlainValue
 from ..model.spec import IN_PLACE_VARIABLE

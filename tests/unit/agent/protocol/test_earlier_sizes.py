@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from shoal.agent.jobs.model.earlier_sizes import with_earlier_sizes
+from shoal.agent.protocol.earlier_sizes import SOLD_SIZES_FIELD, arguments_as_meant, with_earlier_sizes
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 
 CARDS_MB = (15360, 16384, 23034, 24564, 46068, 48128, 48129, 49140, 81559, 143771, 283_000)
@@ -52,3 +52,24 @@ def test_other_terms_keep_their_text(requirement):
 )
 def test_gpu_memory_becomes_the_size_that_tables_print(typed, stored):
     assert with_earlier_sizes({"gpu_memory": typed, "memory": "48G"}) == {"gpu_memory": stored, "memory": "48G"}
+
+
+@pytest.mark.parametrize(
+    ("features", "marks", "meant"),
+    [
+        (["submit"], {}, "48.0G"),
+        (["submit"], {SOLD_SIZES_FIELD: True}, "48G"),
+        (["publish"], {}, "48G"),
+        ("submit", {}, "48G"),
+        ([{}], {}, "48G"),
+    ],
+)
+def test_agent_respells_only_unmarked_requests_for_jobs(features, marks, meant):
+    message = {"args": {"gpu_memory": "48G", "features": features}, **marks}
+    assert arguments_as_meant(message)["gpu_memory"] == meant
+
+
+def test_requirement_of_a_task_is_respelled_too():
+    assert with_earlier_sizes({"task": {"requirement": "gpu_vram_mb>=2G"}}) == {
+        "task": {"requirement": "gpu_vram_mb>=1025"}
+    }
