@@ -77,8 +77,8 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
     packer: PackingScorer | None = None  # built at first use, because a single candidate is never compared
 
     def key(node: NodeFacts) -> _Key:
-        nonlocal packer
         """Tries the task's allocation on the node, and returns a sort key that rates the outcome. Smaller is better."""
+        nonlocal packer
         record, demand = node.record, situation.demand_on(node)
         if record is None or demand is None:
             return _WORST
