@@ -24,6 +24,8 @@ from .gpu_idleness import IDLE_BELOW_PERCENT
 
 # A sample stands for the time since the last one, but for no more seconds than this, as after a restart of the agent.
 _MAX_SAMPLE_SECONDS = 30.0
+# A card's utilisation covers up to this many past seconds, so it still has the load of a process that has just ended.
+_CARD_LAG_SECONDS = 1.0
 # A mean is known only if this fraction of the time was measured. The rest may have been all of the job's real work.
 _MIN_MEASURED_FRACTION = 0.8
 # Seconds for which a shortage may explain a failure. The program that caused it may have ended in the meantime.
@@ -55,6 +57,8 @@ class ClaimGpuUse:
     _percent_s: float = 0.0
     _shortage: FilledShare | None = None
     _shortage_at: float = -math.inf
+    _neighbours: frozenset[object] = frozenset()
+    _neighbour_left_at: float = -math.inf
 
     @property
     def mean_percent(self) -> int | None:
@@ -68,6 +72,14 @@ class ClaimGpuUse:
 
     def record_shortage(self, shortage: FilledShare, now: float) -> None:
         self._shortage, self._shortage_at = shortage, now
+
+    def record_neighbours(self, neighbours: frozenset[object], now: float) -> None:
+        if not self._neighbours <= neighbours:
+            self._neighbour_left_at = now
+        self._neighbours = neighbours
+
+    def has_just_lost_neighbour(self, now: float) -> bool:
+        return now <= self._neighbour_left_at + _CARD_LAG_SECONDS
 
     def record_utilisation(self, percent_by_gpu: Sequence[int | None], now: float) -> None:
         seconds = min(max(0.0, now - self.sampled_at), _MAX_SAMPLE_SECONDS)
@@ -109,7 +121,7 @@ class GpuUseMeter:
                 sampled_at=now if claim.granted_at is None else claim.granted_at
             )
             put_and_drop_oldest(self._use_by_fence, fence, use)
-            use.record_utilisation([_utilisation(claim, device, owners) for device, owners in gpus], now)
+            _sample_utilisation(use, claim, gpus, now)
             use.overuse_mb = max(_overuse_mb(claim, device, owners) for device, owners in gpus)
             if use.overuse_mb and not use.peak_overuse_mb:
                 newly_above.append(claim)
@@ -118,6 +130,28 @@ class GpuUseMeter:
                 if shortage := _find_shortage(claim, device, owners):
                     use.record_shortage(shortage, now)
         return newly_above
+
+
+def _sample_utilisation(
+    use: ClaimGpuUse, claim: Claim, gpus: Sequence[tuple[GpuDevice, ProcessOwners]], now: float
+) -> None:
+    """Counts the measurement towards the claim's mean, unless it would be given the load of a neighbour that has left.
+
+    The GPUs are measured at each release, so that is common. The next sample then stands for this one's time too.
+    """
+    if claim.is_share:
+        other_pids = {
+            process.pid
+            for device, owners in gpus
+            for process in device.condition.processes
+            if process not in owners.presumed.get(claim.fence, ())
+        }
+        # A short job may come and go without a measurement that lists its process.
+        fences = {("claim", each.fence) for _, owners in gpus for each in owners.claims}
+        use.record_neighbours(frozenset(other_pids | fences), now)
+        if not other_pids and use.has_just_lost_neighbour(now):
+            return
+    use.record_utilisation([_utilisation(claim, device, owners) for device, owners in gpus], now)
 
 
 def _utilisation(claim: Claim, device: GpuDevice, owners: ProcessOwners) -> int | None:

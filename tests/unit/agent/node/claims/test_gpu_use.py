@@ -107,6 +107,22 @@ def test_utilisation_of_a_share_is_that_of_its_processes_or_unknown(processes, m
     assert [card.use_of(claim).idle_since is not None for claim in (A, B)] == [mean == 0 for mean in means]
 
 
+@pytest.mark.parametrize(
+    ("claims", "neighbours"),
+    [([A, B], [process(2, 1, B, percent=100)]), ([A], [process(9, 1, uid=OLLAMA, percent=100)]), ([A, B], [])],
+    ids=["a share", "a foreign program", "a share too short to be seen"],
+)
+def test_idle_share_does_not_inherit_the_load_of_a_neighbour_that_has_just_left(claims, neighbours):
+    card, idle = Card(), process(1, 1, A, percent=0)
+    card.see([A], idle, percent=0)
+    card.see(claims, idle, *neighbours, percent=100 * len(neighbours))
+    card.see([A], idle, percent=100, after_s=4)
+    card.see([A], idle, percent=100, after_s=0.1)
+    assert (card.use_of(A).mean_percent, card.use_of(A).idle_since) == (0, 5)
+    card.see([A], idle, percent=100, after_s=5.9)
+    assert card.use_of(A).mean_percent == 50
+
+
 def test_mean_is_unknown_if_only_the_idle_start_of_a_job_was_measured():
     card = Card()
     card.see([A, B], process(2, 1, B), percent=90, after_s=30)
