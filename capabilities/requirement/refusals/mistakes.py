@@ -67,7 +67,7 @@ def first_type_mistake(constraints: Sequence[Constraint], nodes: KnownNodes) -> 
 def _label_mistake(term: Constraint, terms: Sequence[Constraint], nodes: KnownNodes) -> UnclearRequirement | None:
     key, label = term.key, LABELS.get(term.key)
     if label is not None and label.kind is Kind.INT and isinstance(term, (MinInt, MaxInt)):  # the most common term
-        return values.version_int_error(term)
+        return values.version_int_error(term) or values.rounded_gpu_size_error(term, terms, nodes)
     finders = _finders_for(term)
     # Of the keys that shoal defines, only a bare one can be a mistake: `zone=eu|cloud`.
     if (label is None or isinstance(term, IsTrue)) and not nodes.has_key(key):

@@ -21,8 +21,10 @@ from ..form_terms import (
 from ..format import lookup_label_or_device_field
 from ..terms import (
     Constraint,
+    Equals,
     MaxInt,
     MinInt,
+    NotEquals,
     exact_values,
     unwrap_negation,
 )
@@ -102,6 +104,21 @@ def exact_gpu_size_error(term: Constraint, _: Sequence[Constraint], nodes: Known
                 sizes = f"{key} {size // MIB_PER_GIB}G..{size // MIB_PER_GIB}G"
                 hint = f"write not {sizes}" if is_exclusion(term) else f"write {sizes}"
                 return UnclearRequirement(f"no known node has {key}={size}, but some have {max(smaller)}", hint)
+    return None
+
+
+def rounded_gpu_size_error(
+    term: Constraint, terms: Sequence[Constraint], nodes: KnownNodes
+) -> UnclearRequirement | None:
+    """Does the work of `exact_gpu_size_error` for `=141G` and `!=141G`, which become bounds half a GiB either side."""
+    key, half = term.key, MIB_PER_GIB // 2
+    if key not in GPU_SIZE_KEYS or not isinstance(term, MinInt):
+        return None
+    for exact, distance in ((Equals, half), (NotEquals, -half - 1)):
+        size = term.bound + distance
+        if MaxInt(key, size + distance) in terms:
+            is_matched = any(type(each) is int and abs(each - size) <= half for each in nodes.values(key))
+            return None if is_matched else exact_gpu_size_error(exact(key, size), terms, nodes)
     return None
 
 

@@ -119,6 +119,16 @@ def test_word_that_merely_names_nothing_today_is_accepted(requirement):
     assert found(requirement) == "cloud desk"
 
 
+@pytest.mark.parametrize(("sign", "meant"), [("=", "h200"), ("!=", "l4")])
+def test_sold_size_that_tables_would_round_is_refused_if_it_misses_its_card(sign, meant):
+    nodes = [node("h200", gpu_vram_mb=143_771), node("l4", gpu_vram_mb=23_034)]
+    with pytest.raises(UnclearRequirement, match="some have 143771") as refused:
+        found(f"gpu_vram_mb{sign}141G", nodes)
+    assert found(refused.value.hint.removeprefix("write "), nodes) == meant
+    assert found(f"gpu_vram_mb{sign}140G", nodes) == meant, "as tables print it"
+    assert ("full" in found(f"gpu_vram_mb{sign}141G", [*nodes, node("full", gpu_vram_mb=144_300)])) == (sign == "=")
+
+
 def test_exclusion_is_accepted_if_it_leaves_out_the_near_value_too_or_a_node_has_the_word():
     assert found("zone not in (ofice, office)") == "desk"
     assert found("zone!=ofice", [*NODES, node("odd", zone="ofice")]) == "cloud desk"
