@@ -10,10 +10,10 @@ Only `log_setup.py` uses this module.
 
 import atexit
 import contextlib
+import ctypes
 import os
 import select
 import stat
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -23,6 +23,14 @@ from ...capabilities.support.thread_starts import start_bare_thread
 # The number of lines that may wait for the reader. They take about 1 MiB.
 MAX_BUFFERED_LINES = 4096
 _FLUSH_TIMEOUT_SECONDS = 1.0
+# glibc's pwritev2(2). `os.pwritev` takes no flags in a Python built for an old glibc, such as the Debian package's.
+_pwritev2 = getattr(ctypes.CDLL(None), "pwritev64v2", None)
+_RWF_NOWAIT = 8
+_CURRENT_OFFSET = ctypes.c_int64(-1)
+
+
+class _IoVector(ctypes.Structure):
+    _fields_ = (("base", ctypes.c_char_p), ("length", ctypes.c_size_t))
 
 
 class NonBlockingLineWriter:
@@ -75,9 +83,9 @@ class NonBlockingLineWriter:
         so do pipes before Linux 6.4.
         """
         line = self._lines[0]
-        if sys.platform == "linux" and hasattr(os, "RWF_NOWAIT"):
-            with contextlib.suppress(OSError, NotImplementedError):
-                line = line[os.pwritev(self._fd, [line], -1, os.RWF_NOWAIT) :]
+        if _pwritev2 is not None:
+            written = _pwritev2(self._fd, ctypes.byref(_IoVector(line, len(line))), 1, _CURRENT_OFFSET, _RWF_NOWAIT)
+            line = line[max(0, written) :]
         if line:
             self._lines[0] = line
         else:

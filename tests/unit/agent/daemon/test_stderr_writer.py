@@ -1,6 +1,8 @@
 """The agent never waits for the reader of its log, and a log that cannot be written does not stop it."""
 
 import os
+import platform
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -45,6 +47,17 @@ def test_a_line_that_is_longer_than_the_pipe_arrives_whole_and_before_the_next(p
         writer.write(line)
     assert [reader.readline() for _ in lines] == lines
     writer.flush()
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_a_stream_with_room_gets_its_lines_without_a_thread(monkeypatch):
+    monkeypatch.setattr(stderr_writer, "start_bare_thread", pytest.fail)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        writer = NonBlockingLineWriter(ours.fileno(), print)
+        writer.write(b"one\0\n")
+        writer.write(b"two\n")
+        assert theirs.recv(100, socket.MSG_DONTWAIT) == b"one\0\ntwo\n"
 
 
 @pytest.fixture
