@@ -155,9 +155,8 @@ def _unstated_pools(record: NodeRecord) -> tuple[str, ...]:
 def _unstated_pool_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Excludes a node whose hand-written record does not show the CPUs or the memory that the task requests."""
     record, demand = node.record, situation.task.demand
-    if record is None or demand is None or record.capabilities is None:
+    if record is None or demand is None or record.capabilities is None or not (unstated := _unstated_pools(record)):
         return []
-    unstated = _unstated_pools(record)
     short = tuple(name for name, amount in demand.sums if amount and name in unstated)
     stock = Stock(dict.fromkeys(short, Pool(0)), ())
     return _reason_per_scarce_resource(record, Shortage(short, stock, demand, None))

@@ -22,8 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-
-import attrs
+from typing import NamedTuple
 
 from ...capabilities.engines.state import ResidentModel
 from ...capabilities.values.vital_levels import PRESSURES
@@ -49,8 +48,7 @@ _UNKNOWN_PEAK = 1 << 62
 _HOT, _WARM = 0.9, 0.5
 
 
-@attrs.frozen
-class RankKey:
+class RankKey(NamedTuple):
     """One named criterion for sorting nodes. The node with the smaller `value_of(node)` is better."""
 
     name: str
