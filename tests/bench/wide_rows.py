@@ -211,13 +211,15 @@ def through_new_client(scene, ask):
 
 
 def query_rows(size, scene):
+    """A scan of three nodes is no floor for a query, since it neither reads a request nor builds an answer."""
     one_node, all_nodes = (
         ("an echo of one node", partial(echo, scene, 1)),
         ("an echo of all", partial(echo, scene, None)),
     )
+    in_memory_floor = one_node if scene is small else ("a scan", partial(scan, scene))
     for name, ask in QUERIES.items():
         yield f"{size}, Client: {name}", lambda ask=ask: ask(scene()), one_node
-        yield f"{size}, replica: {name}", lambda ask=ask: ask(in_memory(scene)), ("a scan", partial(scan, scene))
+        yield f"{size}, replica: {name}", lambda ask=ask: ask(in_memory(scene)), in_memory_floor
     for name, ask in LISTINGS.items():
         yield f"{size}, new Client: {name}", partial(through_new_client, scene, ask), all_nodes
     for line in COMMANDS:
@@ -255,7 +257,7 @@ def live_rows():
     one_node = "an echo of one node", partial(echo, small, 1)
     hundred = "100 echoes", lambda: [echo(small, 1) for _ in range(100)]
     for name, ask in QUERIES.items():
-        yield f"small, embedded: {name}", lambda ask=ask: ask(embedded()), ("a scan", partial(scan, small))
+        yield f"small, embedded: {name}", lambda ask=ask: ask(embedded()), one_node
     yield "small, asyncio: 100 first-seen queries", lambda: asyncio.run(hundred_finds()), hundred
     yield "small, trio: 100 first-seen queries", partial(trio.run, hundred_finds), hundred
     for path in ("/v1/find?requirement=gpu_nvidia&limit=1", "/v1/members", "/metrics"):
