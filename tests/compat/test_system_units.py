@@ -1,9 +1,11 @@
 """Today's `shoal system install` and `uninstall` handle the files that an earlier release has installed."""
 
+import os
 import subprocess
 import sys
 
 import pytest
+from forked_agent import run_forked
 from releases import TODAY, python, since
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd is Linux")
@@ -14,8 +16,12 @@ CONFIG = "etc/shoal/shoal.toml"
 
 
 def system(release, root, *words):
-    command = [*python(release), "-m", "shoal.agent.cli", "system", *words, "--root", root]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    words = "system", *words, "--root", root
+    if release == TODAY:
+        done = run_forked(words, dict(os.environ))
+        assert done.returncode == 0, done.stderr
+    else:
+        subprocess.run([*python(release), "-m", "shoal.agent.cli", *words], check=True, stdout=subprocess.DEVNULL)
 
 
 def install(release, root):

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -31,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 # Add tests/docs for its module `pages`, which reads the examples in the manual.
 sys.path.append(str(Path(__file__).parents[1] / "docs"))
 
-PAUSE = 0.02
+PAUSE, MAX_PAUSE = 0.02, 0.1
 COMMAND = (sys.executable, "-m", "shoal.agent.cli")
 # This command runs the shoal CLI with a delay that the test controls. It imports the agent's modules, prints an empty
 # line, and starts the CLI only when its standard input is closed.
@@ -42,7 +43,10 @@ PRELOADED_COMMAND = (
 )
 # Tests in these folders save time by forking each agent from a process that has already imported shoal (see
 # `forked_agent`). These tests cover what agents do, and not how an agent's process starts.
-FORKING_FOLDERS = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
+FORKING_FOLDERS = (
+    *("cluster", "compat", "embedding", "hostile", "in_place", "jobs"),
+    *("network", "process", "proxy", "runtimes", "tools"),
+)
 # These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
 # installs.
 NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
@@ -70,13 +74,15 @@ def wait_until(holds, what="a condition", within=PATIENCE):
     Fails after `within` seconds, with `what` in the message. A `ShoalError` counts as false, because an agent may not
     be responding yet.
     """
-    deadline = time.monotonic() + within
+    began = time.monotonic()
     while True:
         with contextlib.suppress(ShoalError):
             if answer := holds():
                 return answer
-        assert time.monotonic() < deadline, f"waited {within:.0f} s for {what}"
-        time.sleep(PAUSE)
+        waited = time.monotonic() - began
+        assert waited < within, f"waited {within:.0f} s for {what}"
+        # Each poll costs the agents CPU time, so a long wait polls less often.
+        time.sleep(min(max(PAUSE, waited / 10), MAX_PAUSE))
 
 
 def wait_for_port(port):
@@ -94,13 +100,14 @@ class AgentProcess:
     """An agent that a test runs as a process, with its configuration, state, log and API socket in `directory`.
 
     `settings` maps the names of TOML tables to their values. A test may set the attribute `within` to a command prefix,
-    for example to start the agent in a network namespace.
+    for example to start the agent in a network namespace. It may set `prelude` to Python code that patches the agent.
     """
 
     def __init__(self, directory, name, settings):
         self.name = name
         self.within = ()
         self.command = COMMAND
+        self.prelude = ""
         self.may_fork = False
         self.config = directory / f"{name}.toml"
         self.socket = directory / f"{name}.sock"
@@ -158,10 +165,15 @@ class AgentProcess:
         # Fork a preloaded process if possible, which is faster than starting Python. A fork cannot run an older
         # release, or use extra environment variables.
         if self.may_fork and self.command is COMMAND and not extra and not has_other_prefix:
-            from forked_agent import ForkedAgent
+            from forked_agent import ForkedAgent, enter_network_namespace
 
-            self.process = ForkedAgent(arguments, self.log, environment(), namespace)
+            preparations = [partial(enter_network_namespace, namespace)] if namespace else []
+            if self.prelude:
+                preparations.append(partial(exec, self.prelude, {}))
+            self.log.touch()
+            self.process = ForkedAgent(arguments, (os.devnull, self.log, self.log), environment(), preparations)
             return self
+        assert not self.prelude, "only a forked agent runs a prelude"
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*self.within, *self.command, *arguments],

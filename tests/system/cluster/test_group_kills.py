@@ -1,7 +1,6 @@
 """A group or one claim is granted, while the agent of its caller or of a node is ended after each step."""
 
 import signal
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,7 +12,6 @@ TTL = 24
 # An agent that sends itself the signal in the file CONFIG.CALL when it has made or served that call.
 DYING = """
 import os, pathlib, sys
-from shoal.agent import cli
 from shoal.agent.api import remote
 from shoal.agent.node.claims import ledger
 
@@ -39,7 +37,6 @@ remote._check_and_run_remote_call = dying(
     remote._check_and_run_remote_call, lambda *args: (args[2]["call"], args[2]["args"])
 )
 ledger.TENTATIVE_CLAIM_SECONDS = 4
-cli.main()
 """
 
 
@@ -50,7 +47,7 @@ def nodes(agents, free_port, joined, eventually):
     for name, address in addresses.items():
         gossip = {"bind": address, "seeds": list(addresses.values())}
         nodes[name] = agents(name, gossip=gossip, labels={} if name == "desk" else GPU)
-        nodes[name].command = (sys.executable, "-c", DYING)
+        nodes[name].prelude = DYING
         nodes[name].start()
     joined(nodes.values())
     eventually(lambda: len(nodes["desk"].call("find", {"gpus": 1})["nodes"]) == 2, "both GPUs")

@@ -10,10 +10,12 @@ import sys
 import sysconfig
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pages
 import pytest
+from forked_agent import enter_machine_of, run_forked
 
 pytestmark = pytest.mark.root
 
@@ -33,12 +35,18 @@ STAND_INS = {
 }
 
 
+def output_of(done, code):
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + (done.stderr if code else "")
+
+
 class Machine:
     """A host of the network with private system directories. `home`: that of the user nobody."""
 
     def __init__(self, host, directory, environment):
         self.host, self.home = host, directory / "home"
         self._environment = {key: value for key, value in environment.items() if not key.startswith("XDG_")}
+        self._environment |= {"HOME": str(self.home), "TMPDIR": str(self.home)}
         directory.mkdir()
         line = [*host.within, "unshare", "--mount", "--uts", "sh", "-ec", MOUNTS, "sh", directory, host.name]
         self._holder = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -49,13 +57,16 @@ class Machine:
 
     def run(self, *words, code=0, text="", **variables):
         line = ["nsenter", "-t", str(self._holder.pid), "--mount", "--net", "--uts", *map(str, words)]
-        variables = self._environment | {"HOME": str(self.home), "TMPDIR": str(self.home)} | variables
+        variables = self._environment | variables
         done = subprocess.run(line, input=text, capture_output=True, text=True, env=variables, timeout=120, check=False)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stdout + (done.stderr if code else "")
+        return output_of(done, code)
 
-    def shoal(self, *words, user=(sys.executable,), **how):
-        return self.run(*user, "-m", "shoal.agent.cli", *words, **how)
+    def shoal(self, *words, user=None, code=0, text="", **variables):
+        """Runs a command of shoal as root, or with the Python of `user`."""
+        if user:
+            return self.run(*user, "-m", "shoal.agent.cli", *words, code=code, text=text, **variables)
+        enter = partial(enter_machine_of, self._holder.pid)
+        return output_of(run_forked(words, self._environment | variables, text, [enter]), code)
 
     def typed(self, line, gpu_box=None):
         """Runs a line of the manual, in which gpu-box is a machine that has run such a line before."""
