@@ -29,6 +29,8 @@ def exists(module_name, name):
 
 def broken_imports(source):
     """Returns the names that the strings in this Python source import from shoal, but that shoal lacks."""
+    if "from shoal" not in source:
+        return []
     strings = (node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant))
     imports = (found for text in strings if isinstance(text, str) for found in IMPORT.findall(text))
     return [

@@ -44,6 +44,7 @@ EXCEPTIONS = {
         "agent.client.placement_rules -> placement.wire.requests",
     ),
 }
+IMPORT_FUNCTIONS = ("lazy_import", "import_module")
 
 
 def named_modules(path):
@@ -54,7 +55,7 @@ def named_modules(path):
         if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
             known[node.targets[0].id] = text_of(node.value, known)
     for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("lazy_import", "import_module"):
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in IMPORT_FUNCTIONS:
             module = text_of(node.args[0], known)
             if module:
                 yield node.lineno, module
@@ -85,6 +86,7 @@ def name_of(path):
 def late_imports():
     """Maps the importing and the imported module of each import by name to its line."""
     paths = [path for package in PACKAGES for path in (TREE / package).rglob("*.py")]
+    paths = [path for path in paths if any(name in path.read_text() for name in IMPORT_FUNCTIONS)]
     return {(name_of(path), module): line for path in paths for line, module in named_modules(path)}
 
 
