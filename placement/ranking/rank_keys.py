@@ -22,7 +22,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import NamedTuple
+
+import attrs
 
 from ...capabilities.engines.state import ResidentModel
 from ...capabilities.values.vital_levels import PRESSURES
@@ -48,7 +49,8 @@ _UNKNOWN_PEAK = 1 << 62
 _HOT, _WARM = 0.9, 0.5
 
 
-class RankKey(NamedTuple):
+@attrs.frozen
+class RankKey:
     """One named criterion for sorting nodes. The node with the smaller `value_of(node)` is better."""
 
     name: str
