@@ -47,9 +47,12 @@ FORKING_FOLDERS = (
     *("cluster", "compat", "embedding", "hostile", "in_place", "jobs"),
     *("network", "process", "proxy", "runtimes", "tools"),
 )
-# These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
-# installs.
-NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
+# These test files never start agents by forking, because they test an agent's start-up, its late imports, or the signal
+# handlers that it installs.
+NOT_FORKING_FILES = (
+    *("process/test_refusals.py", "process/test_reload.py", "process/test_service.py"),
+    *("embedding/test_late_imports.py", "in_place/test_code_is_loaded.py", "in_place/test_upgrade_under_work.py"),
+)
 # These fixtures take up to a minute to build, so all tests that use one are sent to the same pytest-xdist worker.
 #
 # If a test uses several, the first in this list decides. `debian_package` must come first, because two workers that
