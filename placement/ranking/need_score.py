@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import attrs
 
@@ -165,6 +165,7 @@ class NeedBasedScorer(FitScorer):
     def __init__(self, situation: Situation, recorded: Callable[[], Sequence[NodeFacts]]) -> None:
         super().__init__(situation, situation.policy.score)
         self._recorded = recorded
+        self._cores: dict[str, int] = {}
         self._points: dict[str, int] = {}
         self._vendors = preferred_gpu_vendors(situation.task)
         self.model_key: str = engine_model_lookup_key(situation.task.model)
@@ -200,18 +201,14 @@ class NeedBasedScorer(FitScorer):
         return scale_by_weight(points, node.weight) if points > 0 else points
 
     def core_points(self, node: NodeFacts) -> int:
-        """Returns the node's points for its free CPU cores.
-
-        They do not depend on the task, so the node's record keeps them for later placements.
-        """
-        if node.resources is None:
-            return 0
-        inputs = node.resources, node.allocatable_at_best_mb, self._policy
-        derived: dict[object, Any] = {} if node.record is None else node.record.derived
-        last: tuple[object, int] | None = derived.get(free_core_points)
-        if last is None or last[0] != inputs:
-            last = derived[free_core_points] = inputs, free_core_points(node.record, *inputs)
-        return last[1]
+        """Returns the node's points for its free CPU cores. The result is cached."""
+        resources = node.resources
+        if (points := self._cores.get(node.key)) is None:
+            points = 0
+            if resources is not None:
+                points = free_core_points(node.record, resources, node.allocatable_at_best_mb, self._policy)
+            self._cores[node.key] = points
+        return points
 
     def mean_run_time_ms(self, node: NodeFacts) -> int:
         """Returns the mean time of earlier runs on the node; 0 if it is unknown or the last run failed."""
