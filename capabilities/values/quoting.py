@@ -18,7 +18,8 @@ _MAX_PIECES = 1024
 
 
 def quote(text: str) -> str:
-    return '"' + "".join(map(_escape, text)) + '"'
+    is_plain = text.isprintable() and _ESCAPES.keys().isdisjoint(text)
+    return '"' + (text if is_plain else "".join(map(_escape, text))) + '"'
 
 
 def _escape(character: str) -> str:

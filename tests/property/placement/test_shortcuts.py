@@ -43,6 +43,7 @@ from shoal.placement.find import find_suitable_nodes
 from shoal.placement.index.preselect import mask_with_enough_free_resources, mask_with_gpus_taken
 from shoal.placement.inputs.tasks import to_task_with_needs_from_text
 from shoal.placement.nodes.node_stock import demand_fits_node, has_matching_gpus_free
+from shoal.placement.placing import place
 from shoal.placement.resources.usage import MAX_CLAIMS, GpuUsage, Usage
 from shoal.placement.search.candidates import candidates_of
 from shoal.placement.search.screening import NodeScreen, mask_taking_work
@@ -272,6 +273,25 @@ def test_find_returns_the_nodes_against_which_no_rule_has_a_reason():
         )
         expected = {node.node_id for node in view if not reasons_against(facts_of(node, view.here), query)}
         assert ({node.node_id for node in found}, found.matching) == (expected, len(expected))
+
+
+def test_a_placement_on_one_node_agrees_with_the_index():
+    def outcome(view, cluster, task, options):
+        decision = place(view, task, now=NOW, options=options, cluster=cluster)
+        reasons = [reasons for node, reasons in decision.filtered.excluded if node.node_id != dead.node_id]
+        return [node.node_id for node in decision.chosen], reasons
+
+    dead = NodeRecord(node_id="f" * 32, name="gone", state=NodeState.DEAD)  # a second node brings in the index
+    chance, chosen_count = random.Random(5), 0
+    for view, situation in changing_cluster_and_requests(chance, rounds=2):
+        task = situation.task
+        # Few nodes suit a request with all its random fields, so each request also comes with its resources alone.
+        for request in ((task, situation.options), (Task(demand=task.demand), Options())):
+            for alone in map(view.only, chance.sample(IDS, 6)):
+                chosen, reasons = outcome(alone, view, *request)
+                assert (chosen, reasons) == outcome(alone.replace(dead), view, *request)
+                chosen_count += len(chosen)
+    assert chosen_count > 20
 
 
 def test_the_nodes_that_take_work_are_those_against_which_no_rule_has_a_reason():
