@@ -14,15 +14,17 @@ from _thread import get_ident
 from typing import Any
 
 
-def is_gevent_mixed_with_threads() -> bool:
-    """Returns True if gevent has patched the module `socket`, but not `threading`."""
-    monkey: Any = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading")
+def is_socket_module_patched() -> bool:
+    """Returns True if gevent or a similar library has replaced the class of sockets."""
+    return socket.socket.__module__ != "socket"
 
 
 def select_socket_class() -> type[socket.socket]:
     """Returns a socket class whose instances work in any thread, even if gevent has patched the `socket` module."""
-    return _build_gevent_aware_socket_class() if is_gevent_mixed_with_threads() else socket.socket
+    monkey: Any = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"):
+        return _build_gevent_aware_socket_class()
+    return socket.socket
 
 
 @functools.cache

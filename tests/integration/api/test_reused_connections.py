@@ -1,11 +1,14 @@
 """A blocking client reuses the connection of a reservation. A block's end releases its own claim, and no other."""
 
 import contextlib
+import gc
+import itertools
 import os
 import random
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -92,6 +95,38 @@ def test_threads_that_share_a_client_hold_exactly_the_claims_of_their_open_block
         list(threads.map(lambda number: play_history(client, random.Random(f"{seed} {number}")), range(3)))
     assert claim_ids(client) == set()
     assert not [thread for thread in threading.enumerate() if thread.name == "shoal-background"]
+
+
+def is_reservation_interrupted(client, call_number):
+    """Reserves, and raises KeyboardInterrupt at the start of the client's function call with that number."""
+    numbers = itertools.count()
+
+    def interrupt(frame, _event, _argument):
+        is_in_client = "/agent/client/" in frame.f_code.co_filename and frame.f_code.co_name != "__del__"
+        if (is_in_client or frame.f_code.co_qualname == "Event.wait") and next(numbers) == call_number:
+            raise KeyboardInterrupt
+
+    try:
+        sys.settrace(interrupt)
+        with client.reserve(cpus=1):
+            pass
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.settrace(None)
+    return False
+
+
+def test_ctrl_c_at_any_call_of_a_reservation_leaves_no_claim(client):
+    for call_number in itertools.count():
+        assert claim_ids(client) == set()
+        if not is_reservation_interrupted(client, call_number):
+            break
+        deadline = time.monotonic() + PATIENCE
+        while claim_ids(client):
+            assert time.monotonic() < deadline, call_number
+            gc.collect()
+    assert call_number > 50
 
 
 def test_a_reservation_does_not_use_a_connection_from_before_a_restart(directory):

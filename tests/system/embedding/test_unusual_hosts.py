@@ -106,6 +106,26 @@ def test_client_keeps_its_claim_and_blocks_no_greenlet_under_partial_gevent_patc
     assert run(body, first=as_grequests) == "first False\nTrue\n"
 
 
+def test_reservations_work_after_a_late_gevent_patch_and_in_the_thread_pool_of_gevent(tmp_path_factory):
+    body = """
+        import gevent
+        from gevent import monkey
+        from shoal.agent import Client
+        settings["api"] = {"socket": directory + "/api.sock"}
+        with AgentProcess(Config.of(settings)), Client(settings["api"]["socket"]) as shoal:
+            def reserve():
+                with shoal.reserve(cpus=2) as claim:
+                    print(claim.node)
+
+            reserve()
+            monkey.patch_all()
+            reserve()
+            gevent.get_hub().threadpool.apply(reserve)
+            reserve()
+    """
+    assert run(body, first=f"directory = {str(tmp_path_factory.mktemp('late'))!r}") == "guest\n" * 4
+
+
 def test_output_of_the_ssh_process_is_readable_under_gevent():
     body = """
         from shoal.agent.jobs.system import events, ssh
