@@ -5,6 +5,7 @@
 Each figure is the median of the CPU seconds of all processes at both ends, which depend little on the machine's load.
 `shoal exec --send` also starts a job, and makes and removes its private copy. So `floor_s` is an `exec` that sends
 nothing, plus `cp -a` and `rm -r`. Set TMPDIR to measure on another file system, such as one with reflinks.
+Needs `rsync`.
 """
 
 import contextlib
